@@ -89,6 +89,8 @@ export type {
   NameState,
   Party,
   PartyRef,
+  RecoveryCause,
+  RecoveryStatus,
   ServerHealth,
   ServerPeriod,
   SessionState,

@@ -15,10 +15,10 @@ import { TcpTransport } from "../client/typescript/transport/sockets.ts";
 import { unsupported } from "../client/typescript/transport/transport.ts";
 import { encodeJson } from "./cluster/wire.ts";
 import { mayUseUnixSocket } from "./net/socket.ts";
-import type { ActiveDaemon } from "./store/election.ts";
+import { type ActiveDaemon, linkMismatch } from "./store/election.ts";
 import { readActive } from "./store/directory/local/active.ts";
 import { makeSubdirectory, openFile } from "./store/directory/local/files.ts";
-import { checkFormat, OwnerFile, pathOf, privateDirectoryOf } from "./store/directory/local/owner.ts";
+import { checkLayout, OwnerFile, pathOf, privateDirectoryOf } from "./store/directory/local/owner.ts";
 import { latestTermOf, parseTermFile, TERM_FILE_BYTES } from "./store/directory/nfs/terms.ts";
 
 const POLL_MS = 20;
@@ -57,7 +57,7 @@ async function lookUp(directory: string): Promise<Lookup> {
       if (error.code !== "ENOENT" && error.code !== "ENOTDIR") throw error;
     });
     if (terms) return { active: await readDaemon(directory, terms), isRunning: undefined, isLocal: false };
-    checkFormat(directory);
+    checkLayout(directory);
     Deno.mkdirSync(directory, { recursive: true, mode: 0o700 });
     makeSubdirectory(privateDirectoryOf(directory));
     using owner = new OwnerFile(directory);
@@ -90,6 +90,8 @@ async function connectOrStart(
   for (let isStarter = false;; await pause(IDLE_CLOCK, POLL_MS, signal)) {
     signal.throwIfAborted();
     const { isRunning, active, isLocal } = await lookUp(directory);
+    const mismatch = isRunning && active && linkMismatch(active);
+    if (mismatch) throw unsupported(mismatch);
     const socket = isRunning !== false && active && await connectTo(active, isLocal, signal);
     if (socket) return { socket, isLocal };
     if (isRunning || IDLE_CLOCK.now() < startsAtMs) continue;

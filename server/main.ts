@@ -115,12 +115,13 @@ The server checks its directory in the same way at startup, without the second p
       operands: "",
       summary: "Repair a damaged journal, or raise the fencing tokens",
       description:
-        `A server grants no locks while its journal is damaged, because the damaged part may record locks that are still held. This command discards that part. First stop the clients that may hold locks, or wait until their locks have expired.
+        `A server grants no locks while its journal is damaged, because the damaged part may record locks that are still held. This command discards that part, raises the fencing tokens, and makes the next server pause its grants for 60 s or more. A lease in the damaged part can outlast that pause, so stop its holder first.
 
 If a store was lost without a backup, pass the highest token that your resources have seen as --tokens-above. That also works on an intact or empty store, and never lowers the tokens. With etcd, restart the active server afterwards.
 
 Pass the options of "serve" that select the store. Stop the servers of a local directory first. With NFS or etcd, leave them running.`,
       options: [
+        { name: "rolled-back", help: "The store was restored from a snapshot or copy, and may lack locks" },
         { name: "tokens-above", value: "TOKEN", help: "Make all future fencing tokens exceed TOKEN" },
         ...showingOnly(/^(directory|etcd|config)$/),
       ],

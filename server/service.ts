@@ -19,7 +19,7 @@
  */
 import { Buffer } from "node:buffer";
 import process from "node:process";
-import type { Guarantee, ServerHealth } from "../client/protocol/messages.ts";
+import type { Guarantee, RecoveryStatus, ServerHealth } from "../client/protocol/messages.ts";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../client/typescript/transport/transport.ts";
 import { TextHandler } from "./api/compat/godistlock.ts";
@@ -333,12 +333,23 @@ export class Service {
   }
 
   #start(restored: readonly RestoredSession[]): void {
-    this.#batch(() => this.#sessions.restore(restored));
+    this.#batch(() => {
+      this.#opened.store.recovery.start((recovery) => this.#reportRecovery(recovery));
+      this.#sessions.restore(restored);
+    });
     this.#leases.restore();
     this.#jobs.start();
     this.#health.schedule();
     this.#startHttp();
     void this.#recorder?.flush();
+  }
+
+  #reportRecovery({ cause, at, tokenFloor, resumesIn, message }: RecoveryStatus): void {
+    const { log, notifier } = this.#context;
+    const fields = { cause, tokenFloor, pauseMs: resumesIn };
+    log.warn("store.recovery", { ...fields, warning: message });
+    notifier?.notify({ id: `store.recovery:${at}`, type: "store.recovery", text: message, fields });
+    this.#recorder?.addGap({ from: at, to: at + resumesIn, message });
   }
 
   get guarantee(): Guarantee {

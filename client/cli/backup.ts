@@ -1,5 +1,5 @@
 /**
- * `distrilock backup` and `distrilock restore`. The server produces and checks the file's content.
+ * `distrilock backup`, `restore` and `resume-grants`. The server produces and checks the file's content.
  *
  * @module
  */
@@ -13,9 +13,10 @@ import {
   rmSync,
   writeFileSync,
 } from "node:fs";
+import { FLOOR_MAX } from "../protocol/limits.ts";
 import type { BackupSummary } from "../protocol/messages.ts";
 import { type ParsedArgs, UsageError } from "./command.ts";
-import { printResult, process } from "./output.ts";
+import { printMessage, printResult, process } from "./output.ts";
 import { withClient } from "./session.ts";
 
 /** Saves the server's data to a file. */
@@ -30,13 +31,32 @@ export async function backup(args: ParsedArgs): Promise<void> {
 export async function restore(args: ParsedArgs): Promise<void> {
   const [path = ""] = args.operands;
   const file = accessFile("read", path, () => readFileSync(path));
-  const force = args.has("force");
-  const summary = await withClient(args, ({ administrator }) => administrator.restore(file, { force }));
+  const options = {
+    force: args.has("force"),
+    upToDate: args.has("up-to-date"),
+    tokensAbove: parseTokenFloor(args.text("tokens-above")),
+  };
+  const summary = await withClient(args, ({ administrator }) => administrator.restore(file, options));
   const source = `${summary.server} as of ${new Date(summary.created).toISOString()}`;
   await printResult(
     args,
     summary,
-    () => `Restored ${contentText(summary)} of ${source}.\n${heldText(summary)}`,
+    () => `Restored ${contentText(summary)} of ${source}.\n${heldText(summary)}${summary.recovery.message}\n`,
+  );
+}
+
+/** Ends the pause after a recovery. */
+export async function resumeGrants(args: ParsedArgs): Promise<void> {
+  const wasPaused = await withClient(args, ({ administrator }) => administrator.resumeGrants());
+  printMessage(wasPaused ? "The server grants locks again." : "Grants were not paused.");
+}
+
+/** Parses the value of `--tokens-above`. Throws a UsageError. */
+export function parseTokenFloor(text: string | undefined): number | undefined {
+  if (text === undefined) return undefined;
+  if (/^\d+$/.test(text) && Number(text) <= FLOOR_MAX) return Number(text);
+  throw new UsageError(
+    `Invalid value ${JSON.stringify(text)} for --tokens-above: expected an integer from 0 to ${FLOOR_MAX}.`,
   );
 }
 

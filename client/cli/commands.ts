@@ -7,7 +7,7 @@
 import { VALUE_BYTES_MAX } from "../protocol/limits.ts";
 import type { Command, OptionSpec } from "./command.ts";
 import { acquire, release, renew } from "./acquire.ts";
-import { backup, restore } from "./backup.ts";
+import { backup, restore, resumeGrants } from "./backup.ts";
 import { history, top } from "./history.ts";
 import { jobs } from "./jobs.ts";
 import { lead, lock } from "./lock.ts";
@@ -647,9 +647,28 @@ The lock can be lost right after the check. For full protection, have the resour
     operands: "FILE",
     summary: "Load a backup into a new server",
     description:
-      "Loads a backup into a running server with any kind of store, and raises its fencing tokens above the old server's. Stop the clients and the old server first. Nothing changes if FILE is damaged, or if the server already has values, jobs or locks. If a restore is interrupted, repeat it. Requires the admin permission.",
-    options: [{ name: "force", help: "Restore even if locks were held during the backup" }, ...QUERY_OPTIONS],
+      "Loads a backup into a running server with any kind of store, and raises its fencing tokens above the old server's. Stop the clients and the old server first. Nothing changes if FILE is damaged, or if the server already has values, jobs or locks. If a restore is interrupted, repeat it. Grants then pause for 60 s or more, and the values are marked invalid, because the backup may be outdated. Requires the admin permission.",
+    options: [
+      { name: "force", help: "Restore even if locks were held during the backup" },
+      {
+        name: "up-to-date",
+        help: "Nothing has changed since the backup: skip the pause, and keep the values valid",
+      },
+      { name: "tokens-above", value: "TOKEN", help: "Make all future fencing tokens exceed TOKEN" },
+      ...QUERY_OPTIONS,
+    ],
     examples: [["distrilock restore locks.backup --server distrilock://lock1", "Move to a new cluster"]],
     run: restore,
+  },
+  {
+    name: "resume-grants",
+    group: "recovery",
+    operands: "",
+    summary: "End the pause after a recovery",
+    description:
+      "After a power failure, a repair, a restore or a loss of etcd's data, the server grants no locks until the holders of any missing locks have given up. This command ends that pause. Run it only if those holders have stopped. Requires the admin permission.",
+    options: SERVER_OPTIONS,
+    examples: [["distrilock resume-grants", "After stopping all clients"]],
+    run: resumeGrants,
   },
 ];

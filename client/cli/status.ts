@@ -19,6 +19,7 @@ export async function status(args: ParsedArgs): Promise<number> {
       summaryText(found, health, options),
       ...memberTables(health, options),
       findingsText(health),
+      recoveryText(found),
     ];
     return sections.filter((text) => text !== "").join("\n");
   });
@@ -36,8 +37,15 @@ export async function forget(args: ParsedArgs): Promise<number> {
   return EXIT_CODES.nothing;
 }
 
+function recoveryText({ recovery }: DaemonStatus): string {
+  if (!recovery) return "";
+  const { at, cause, resumesIn, message } = recovery;
+  const last = `Last recovery: ${new Date(at).toISOString()} (${cause}).`;
+  return resumesIn > 0 ? `${last} Grants resume in ${age(resumesIn)}.\n${message}\n` : `${last}\n`;
+}
+
 function summaryText(found: DaemonStatus, health: Health, { isWide, width }: TableOptions): string {
-  const { counts, limits, uptime, draining, ...plain } = found;
+  const { counts, limits, uptime, draining, recovery: _, ...plain } = found;
   const { state, failuresTolerated } = health;
   const rows: Record<string, unknown> = {
     ...plain,

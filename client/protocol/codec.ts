@@ -113,6 +113,7 @@ export function checkRequest(fields: Fields): CheckedRequest | RequestFault {
   try {
     return readRequest(reader, fields as Draft) as CheckedRequest;
   } catch (error) {
+    if (error instanceof UnknownFieldFault) return { ...badRequest(id, error.message), isUnknownField: true };
     if (error instanceof FieldFault) return badRequest(id, error.message);
     throw error;
   }
@@ -126,6 +127,8 @@ export interface RequestFault {
   readonly code: ErrorCode;
   /** Human-readable message that names the invalid field. */
   readonly message: string;
+  /** Set for an unknown field, which may come from another version. */
+  readonly isUnknownField?: true;
 }
 
 function badRequest(id: number | null, message: string): RequestFault {
@@ -198,7 +201,7 @@ function readFields({ op, checks, required }: Reader, fields: Draft, path = ""):
   for (const name in fields) {
     if ((name === "id" || name === "op") && path === "") continue;
     const check = checks.get(name);
-    if (check === undefined) throw new FieldFault(path + formatUnquoted(name), "no such field");
+    if (check === undefined) throw new UnknownFieldFault(path + formatUnquoted(name), "no such field");
     const value = fields[name];
     if (value === undefined) continue;
     const read = check(value, path + name, op);
@@ -274,6 +277,8 @@ class FieldFault extends Error {
     super(`Invalid field "${field}": ${state}.`);
   }
 }
+
+class UnknownFieldFault extends FieldFault {}
 
 /** Returns the normalized value, or throws a {@link FieldFault}. Undefined is always invalid. */
 type Validator<T = unknown> = (value: unknown, field: string, op: string) => T;

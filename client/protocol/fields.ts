@@ -28,6 +28,7 @@ export interface Values extends Records, Record<NumberType, number>, Record<Stri
   outcome: JobOutcome;
   runState: JobRun["outcome"];
   jobStatus: Job["status"];
+  recoveryCause: RecoveryCause;
   healthState: Health["state"];
   serverRole: ServerHealth["role"];
   etcdRole: EtcdMemberHealth["role"];
@@ -92,6 +93,7 @@ export interface Records {
   explainedName: ExplainedName;
   sessionState: SessionState;
   backupSummary: BackupSummary;
+  recovery: RecoveryStatus;
   serverHealth: ServerHealth;
   etcdMemberHealth: EtcdMemberHealth;
   counts: DaemonStatus["counts"];
@@ -471,6 +473,8 @@ export interface DaemonStatus {
   /** The directory of the store, if it has one. */
   readonly directory?: string;
   readonly draining: boolean;
+  /** Absent if the store has never needed one. */
+  readonly recovery?: RecoveryStatus | undefined;
   readonly counts: {
     readonly connections: number;
     /** The number of all sessions, including detached ones. */
@@ -503,6 +507,22 @@ export interface ErrorResponse {
   readonly id: number | null;
   readonly ok: false;
   readonly error: ErrorBody;
+}
+
+/** Why acknowledged state may be missing. "quorum" means that etcd was forced to go on without one. */
+export type RecoveryCause = "power" | "repair" | "restore" | "rollback" | "quorum";
+
+/** The last time that a store may have lost acknowledged state. */
+export interface RecoveryStatus {
+  readonly cause: RecoveryCause;
+  /** Unix milliseconds. */
+  readonly at: number;
+  /** All later fencing tokens exceed this. It is 0 after a power failure, which loses no token. */
+  readonly tokenFloor: number;
+  /** For how many more milliseconds grants are paused, or 0. */
+  readonly resumesIn: number;
+  /** What has happened, and what to do. */
+  readonly message: string;
 }
 
 /** What a backup contains. */

@@ -97,3 +97,9 @@ export const JOB_ERROR_BYTES_MAX = 2_048;
 
 /** How much of a backup file one message carries, before base64 encoding. */
 export const BACKUP_CHUNK_BYTES = 32_768;
+
+/**
+ * The highest token floor that an operator can set: half of all tokens, so that a mistake cannot exhaust
+ * them.
+ */
+export const FLOOR_MAX = 2 ** 52;

@@ -485,6 +485,7 @@ export const OPERATIONS = {
       store: "text",
       directory: "text?",
       draining: "flag",
+      recovery: "recovery?",
       counts: "counts",
       limits: "numbers",
     },
@@ -512,10 +513,19 @@ export const OPERATIONS = {
   },
   /** Sends a chunk of a backup file. The last one, without `more`, restores the backup. */
   restore: {
-    fields: { offset: "count", data: "base64", more: "flag?", force: "flag?" },
+    fields: {
+      offset: "count",
+      data: "base64",
+      more: "flag?",
+      force: "flag?",
+      upToDate: "flag?",
+      tokensAbove: "count?",
+    },
     permission: "admin",
-    response: { summary: "backupSummary?" },
+    response: { summary: "backupSummary?", recovery: "recovery?" },
   },
+  /** Ends the pause of a recovery. */
+  resumeGrants: { fields: {}, permission: "admin", response: { wasPaused: "flag" } },
   /** Starts a graceful shutdown of the daemon. */
   drain: {
     fields: {},
@@ -685,6 +695,17 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     expires: "time?",
     locks: "count",
     waits: "count",
+  },
+  /** The last time that acknowledged state may have been lost. */
+  recovery: {
+    cause: "recoveryCause",
+    at: "time",
+    /** All later fencing tokens exceed this. */
+    tokenFloor: "count",
+    /** How long grants stay paused, or 0. */
+    resumesIn: "ms",
+    /** What happened, and what to do. */
+    message: "text",
   },
   backupSummary: {
     server: "text",

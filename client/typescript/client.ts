@@ -69,6 +69,7 @@ import type {
   NameReport,
   NameState,
   Party,
+  RecoveryStatus,
   ResponseByOperation,
   SessionState,
   TopPage,
@@ -1045,24 +1046,44 @@ export class Administrator {
   }
 
   /**
-   * Restores a backup into a server that has no data and no locks.
+   * Restores a backup into a server that has no data and no locks. Grants then pause for 60 s or more, and
+   * the values are invalid, unless `upToDate` declares that nothing has changed since the backup. All later
+   * fencing tokens exceed `recovery.tokenFloor`, which is at least `tokensAbove`.
    *
-   * @throws {LockError} `BAD_REQUEST` if the file is damaged or the server has data. `BUSY` if the server has
-   * locks, or if locks were held during the backup and `force` is not set.
+   * @throws {LockError} `BAD_REQUEST` if the file is damaged or the server has data. `UNSUPPORTED` if a newer
+   * version has written it. `BUSY` if the server has locks, or if locks were held during the backup and
+   * `force` is not set.
    */
-  async restore(file: Uint8Array, options: { readonly force?: boolean } = {}): Promise<BackupSummary> {
-    const { force } = checkedOptions(options, ["force"]);
+  async restore(
+    file: Uint8Array,
+    options: {
+      readonly force?: boolean;
+      readonly upToDate?: boolean;
+      readonly tokensAbove?: number | undefined;
+    } = {},
+  ): Promise<BackupSummary & { readonly recovery: RecoveryStatus }> {
+    const { force, upToDate, tokensAbove } = checkedOptions(options, ["force", "upToDate", "tokensAbove"]);
     for (let offset = 0;; offset += BACKUP_CHUNK_BYTES) {
       const end = offset + BACKUP_CHUNK_BYTES;
       const data = btoa(String.fromCharCode(...file.subarray(offset, end)));
-      const { summary } = await this.#failover.request("restore", {
+      const { summary, recovery } = await this.#failover.request("restore", {
         offset,
         data,
         more: end < file.length,
         force,
+        upToDate,
+        tokensAbove,
       });
-      if (summary) return summary;
+      if (summary && recovery) return { ...summary, recovery };
     }
+  }
+
+  /**
+   * Ends the pause after a recovery. Call it only once the holders of any missing locks have stopped.
+   * Resolves to false if grants were not paused.
+   */
+  async resumeGrants(): Promise<boolean> {
+    return (await this.#failover.request("resumeGrants", {})).wasPaused;
   }
 
   /** Starts a graceful server shutdown. Resolves to the maximum milliseconds that holders have to finish. */

@@ -33,7 +33,7 @@ type RequestOf<O> = Extract<CheckedRequest, { readonly op: O }>;
 export type Call =
   | JobRequest
   | RequestOf<"history" | "top" | "backup" | "restore">
-  | RequestOf<"sessions" | "kick" | "status" | "health" | "forget" | "drain">;
+  | RequestOf<"sessions" | "kick" | "status" | "health" | "forget" | "drain" | "resumeGrants">;
 
 export type LeaseRequest = RequestOf<"lease" | "startAttempt" | "getLease" | "renewLease" | "releaseLease">;
 
@@ -53,6 +53,9 @@ const AUDIT_EVENTS: Readonly<Partial<Record<CheckedRequest["op"], string>>> = {
   resumeJob: "job.resume",
   removeJob: "job.remove",
 };
+
+/** The requests whose success tells a holder that it still has its lock. */
+const CONFIRMING_OPS: ReadonlySet<Command["op"]> = new Set(["renew", "verify", "set", "convert"]);
 
 export interface DispatcherOptions extends SessionContext {
   readonly leases: Leases;
@@ -166,6 +169,9 @@ export class Dispatcher {
     const session = caller.id;
     const request = command.id;
     const now = clock.now();
+    if (caller.locks.isConnectionless && CONFIRMING_OPS.has(command.op)) {
+      this.#options.leases.requireCertain();
+    }
     switch (command.op) {
       case "release":
         return table.release({ session, request, lock: command.lock }, now);
@@ -239,6 +245,8 @@ export class Dispatcher {
         return administration.health();
       case "forget":
         return administration.forget(caller, request.server);
+      case "resumeGrants":
+        return administration.resumeGrants(caller);
       case "drain":
         return { closesIn: administration.drain(caller) };
       default:

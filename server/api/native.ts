@@ -11,7 +11,7 @@
  *
  * @module
  */
-import { decodeRequest, encodeMessage } from "../../client/protocol/codec.ts";
+import { decodeRequest, encodeMessage, type RequestFault } from "../../client/protocol/codec.ts";
 import type { Fault } from "../../client/protocol/codes.ts";
 import { MISSED_BEATS_MAX } from "../../client/protocol/limits.ts";
 import type {
@@ -22,7 +22,7 @@ import type {
   Resume,
   ServerMessage,
 } from "../../client/protocol/messages.ts";
-import { PROTOCOL_VERSION } from "../../client/protocol/version.ts";
+import { PROTOCOL_VERSION, SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import { heldLock } from "../lock/responses.ts";
 import { assert, assertNever } from "../runtime/assert.ts";
 import type { Access } from "../auth/access.ts";
@@ -98,7 +98,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     // A local client sends no pings, and counts its grace period from the disconnect [P-160].
     if (!this.#channel.isLocal) this.lastHeardMs = this.#now;
     const request = decodeRequest(frame);
-    if ("fault" in request) this.#refuse(request.id, request);
+    if ("fault" in request) this.#refuse(request.id, withVersionAdvice(request));
     else if (request.op === "hello") this.#hello(request);
     else if (this.#session) this.#execute(this.#session, request);
     else {
@@ -195,7 +195,10 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   #hello(hello: Checked<"hello">): void {
     const { id, version, accessKey, resume } = hello;
     if (version !== PROTOCOL_VERSION) {
-      const message = `Unsupported protocol version ${version}: this server speaks ${PROTOCOL_VERSION}.`;
+      const message = `Unsupported protocol version ${version}: this server speaks ${PROTOCOL_VERSION}. ` +
+        `It is distrilock ${SOFTWARE_VERSION}. Upgrade the ${
+          version > PROTOCOL_VERSION ? "server" : "client"
+        }.`;
       this.#refuse(id, { code: "UNSUPPORTED", message });
       return this.#channel.close(CLOSE.protocol);
     }
@@ -421,4 +424,12 @@ export function messageOf(
     default:
       return assertNever(effect, "effect");
   }
+}
+
+/** No release drops an operation or a field, so an unknown one probably comes from a newer client. */
+function withVersionAdvice({ code, message, isUnknownField }: RequestFault): Fault {
+  if (code !== "UNSUPPORTED" && !isUnknownField) return { code, message };
+  const advice =
+    `This server is distrilock ${SOFTWARE_VERSION}. Upgrade it if the client is newer, and otherwise the client.`;
+  return { code, message: `${message} ${advice}` };
 }

@@ -4,7 +4,7 @@
  * @module
  */
 import { Buffer } from "node:buffer";
-import { BACKUP_CHUNK_BYTES } from "../../client/protocol/limits.ts";
+import { BACKUP_CHUNK_BYTES, FLOOR_MAX } from "../../client/protocol/limits.ts";
 import type { BackupSummary, Checked, ResponseByOperation } from "../../client/protocol/messages.ts";
 import { isSubtreeName, withoutSlot } from "../lock/internal_names.ts";
 import type { LockTable } from "../lock/table.ts";
@@ -13,7 +13,9 @@ import { Refusal, refuse } from "../runtime/refusal.ts";
 import type { JobStore } from "../jobs/records.ts";
 import { auditFields, type Caller } from "../session/session.ts";
 import type { Sessions } from "../session/sessions.ts";
-import { type Backup, BACKUP_BYTES_MAX, decodeBackup, encodeBackup, floorAfter } from "./format.ts";
+import { pauseMsFor, UNKNOWN_GRACE_MS } from "../store/recovery.ts";
+import { floorAfterLoss } from "../store/token_floor.ts";
+import { type Backup, BACKUP_BYTES_MAX, decodeBackup, encodeBackup } from "./format.ts";
 
 /** How many held locks a response names. */
 const HELD_NAMES_MAX = 100;
@@ -73,7 +75,7 @@ export class Backups {
 
   /** Receives one chunk of the file, and restores the backup after the last chunk. */
   async #upload(caller: Caller, request: Checked<"restore">): Promise<Response<"restore">> {
-    const { offset, data, more, force = false } = request;
+    const { offset, data, more } = request;
     if (offset === 0) this.#uploads.set(caller, { chunks: [], size: 0 });
     const upload = this.#uploads.get(caller);
     if (upload?.size !== offset) refuseOffset(offset);
@@ -86,23 +88,25 @@ export class Backups {
     if (more) return {};
     this.#uploads.delete(caller);
     const backup = await decodeBackup(Buffer.concat(upload.chunks));
-    this.#restore(backup, force);
+    this.#restore(backup, request);
     this.#audit("store.restore", caller, backup);
-    return { summary: summarize(backup) };
+    return { summary: summarize(backup), recovery: this.#options.sessions.store.recovery.status };
   }
 
   #read(): Backup {
-    const { sessions: { clock, store }, records, serverName: server } = this.#options;
+    const { sessions, sessions: { clock, store }, records, serverName: server } = this.#options;
     if (!store.available) refuse("STORE_UNAVAILABLE", "The store is unavailable. Retry later.");
     const held = heldNames(store.table);
     const [token, values, jobs] = [store.raiseTokens(0), [...store.values.export()], records.list()];
-    return { server, created: Math.round(clock.wallMs()), token, held, values, jobs };
+    const pauseMs = pauseMsFor([...sessions.all()].map(({ locks }) => locks));
+    return { server, created: Math.round(clock.wallMs()), token, pauseMs, held, values, jobs };
   }
 
-  #restore(backup: Backup, isForced: boolean): void {
+  #restore(backup: Backup, { force, upToDate, tokensAbove = 0 }: Checked<"restore">): void {
     const { sessions: { clock, store }, records } = this.#options;
+    if (tokensAbove > FLOOR_MAX) refuse("BAD_REQUEST", `Cannot restore: "tokensAbove" exceeds ${FLOOR_MAX}.`);
     checkTarget(this.#read(), backup);
-    if (backup.held.length > 0 && !isForced) {
+    if (backup.held.length > 0 && !force) {
       const names = listNames(backup.held);
       refuse(
         "BUSY",
@@ -110,13 +114,17 @@ export class Backups {
           "Make sure that their holders have stopped, then add --force.",
       );
     }
-    store.raiseTokens(floorAfter(backup, clock.wallMs()));
+    const tokenFloor = Math.max(floorAfterLoss(backup.token, backup.created, clock.wallMs()), tokensAbove);
+    // This can fail, so it comes before any other change.
+    store.raiseTokens(tokenFloor);
     for (const [fileName, value] of backup.values) store.values.import(fileName, value);
     for (const { name, record, pause, alert } of backup.jobs) {
       // A job exists once it has a record, so an interrupted restore leaves no job without its pause.
       records.writeNotes(name, { pause, alert });
       records.write(record);
     }
+    const pauseMs = upToDate ? 0 : backup.pauseMs ?? UNKNOWN_GRACE_MS;
+    store.recovery.begin({ cause: "restore", pauseMs, tokenFloor });
   }
 
   #audit(event: string, caller: Caller, backup: Backup): void {
@@ -139,7 +147,9 @@ function checkTarget(target: Backup, backup: Backup): void {
     );
   }
   const itemsOf = ({ values, jobs }: Backup) =>
-    [...values, ...jobs.map(({ record }) => record)].map((item) => JSON.stringify(item));
+    [...values.map(([file, { text }]) => [file, text]), ...jobs.map(({ record }) => record)].map((item) =>
+      JSON.stringify(item)
+    );
   const present = itemsOf(target);
   if (present.length === 0) return;
   const expected = new Set(itemsOf(backup));

@@ -7,18 +7,19 @@ import type { Buffer } from "node:buffer";
 import { promisify } from "node:util";
 import { gunzip, gzip } from "node:zlib";
 import { isFields, parseObject } from "../../client/protocol/codec.ts";
-import { VALUE_BYTES_MAX } from "../../client/protocol/limits.ts";
+import { FLOOR_MAX, VALUE_BYTES_MAX } from "../../client/protocol/limits.ts";
+import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import { Refusal } from "../runtime/refusal.ts";
 import { isLockFileName } from "../store/directory/file_names.ts";
 import type { StoredJob } from "../jobs/records.ts";
-import { FLOOR_MAX, tokenFloorAt, TOKENS_PER_SECOND } from "../store/token_floor.ts";
+import { floorAfterLoss } from "../store/token_floor.ts";
 import type { ExportedValue } from "../store/values.ts";
 
-const FORMAT = "distrilock-backup-1";
+const FORMAT_PREFIX = "distrilock-backup-";
+/** Raise the number with every change to the content, including a new field. */
+const FORMAT = `${FORMAT_PREFIX}1`;
 /** The largest backup, before and after compression. Half of what a JavaScript string can hold. */
 export const BACKUP_BYTES_MAX = 256 * 2 ** 20;
-/** Allows for clocks that disagree, and for the tokens that each restart of the old server has skipped. */
-const MARGIN_SECONDS = 3_600;
 
 export interface Backup {
   /** The name of the server that took the backup. */
@@ -27,6 +28,8 @@ export interface Backup {
   readonly created: number;
   /** No fencing token has exceeded this. */
   readonly token: number;
+  /** The pause that covers the grace periods of its sessions. */
+  readonly pauseMs?: number | undefined;
   /** The names that were locked. */
   readonly held: readonly string[];
   readonly values: readonly ExportedValue[];
@@ -35,7 +38,9 @@ export interface Backup {
 
 /** Rejects with a Refusal if the backup would be too large to restore. */
 export async function encodeBackup(backup: Backup): Promise<Buffer> {
-  const bytes = new TextEncoder().encode(JSON.stringify({ format: FORMAT, ...backup }));
+  const bytes = new TextEncoder().encode(
+    JSON.stringify({ format: FORMAT, version: SOFTWARE_VERSION, ...backup }),
+  );
   if (bytes.length <= BACKUP_BYTES_MAX) return await promisify(gzip)(bytes);
   const message = `Cannot back up more than ${BACKUP_BYTES_MAX} bytes. Delete unused values.`;
   throw new Refusal({ code: "LIMIT", message });
@@ -46,28 +51,23 @@ export async function decodeBackup(bytes: Uint8Array): Promise<Backup> {
   const json = await promisify(gunzip)(bytes, { maxOutputLength: BACKUP_BYTES_MAX }).catch((error) => {
     throw damaged(error.message);
   });
-  const fields = parseObject(json.toString());
-  if (fields?.format !== FORMAT) throw damaged(`expected the format ${FORMAT}`);
-  const { server, created, token, values, jobs, held } = fields;
-  const hasHeader = typeof server === "string" && Number.isSafeInteger(created) &&
-    Number.isSafeInteger(token);
+  const fields = parseObject(json.toString()) ?? {};
+  const { format, version, server, created, token, pauseMs = 0, values, jobs, held, ...unknown } = fields;
+  if (!String(format).startsWith(FORMAT_PREFIX)) throw damaged(`expected the format ${FORMAT}`);
+  if (format !== FORMAT || Object.keys(unknown).length > 0) {
+    const message =
+      `Cannot restore: the backup was written by a newer version: distrilock ${version}, in format ` +
+      `${format}. This server is ${SOFTWARE_VERSION}, and reads ${FORMAT}. Nothing was changed. Upgrade it.`;
+    throw new Refusal({ code: "UNSUPPORTED", message });
+  }
+  const hasHeader = typeof server === "string" && [created, token, pauseMs].every(Number.isSafeInteger);
   if (!hasHeader || !isListOf(held, (name) => typeof name === "string")) throw damaged("invalid header");
   if (!isListOf(values, isValue)) throw damaged("invalid value");
   if (!isListOf(jobs, isJob)) throw damaged("invalid job");
   const backup = fields as unknown as Backup;
-  if (floorAfter(backup, backup.created) > FLOOR_MAX) throw damaged("its fencing token is too high");
+  const floor = floorAfterLoss(backup.token, backup.created, backup.created);
+  if (floor > FLOOR_MAX) throw damaged("its fencing token is too high");
   return backup;
-}
-
-/**
- * Returns a number above the tokens that the backup's store can have issued by the Unix time `wallMs`,
- * assuming that they advanced no faster than {@link TOKENS_PER_SECOND} on average [P-142].
- */
-export function floorAfter({ token, created }: Backup, wallMs: number): number {
-  const elapsedSeconds = Math.max(0, Math.ceil((wallMs - created) / 1_000));
-  // A restart or failover would have moved the old store's tokens up to the clock.
-  const start = Math.max(token, tokenFloorAt(created));
-  return start + (elapsedSeconds + MARGIN_SECONDS) * TOKENS_PER_SECOND;
 }
 
 function isListOf(list: unknown, isItem: (item: unknown) => boolean): boolean {

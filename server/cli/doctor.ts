@@ -10,6 +10,7 @@ import { OUTPUT_OPTION, resultText } from "../../client/cli/output.ts";
 import { errnoName, lockRefused } from "../../ffi/errno.ts";
 import { LOCK_TO_END, LOCK_WRITE } from "../../ffi/file_calls.ts";
 import { Libc } from "../../ffi/libc.ts";
+import { EarlierFormatError, NewerFormatError } from "../store/journal/format.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { isSystemError } from "../runtime/system_error.ts";
 import { type Config, configOf, type ReadVariable } from "../config/config.ts";
@@ -72,6 +73,9 @@ async function checkJournal(isDamaged: () => boolean | Promise<boolean>): Promis
   try {
     if (!await isDamaged()) return [];
   } catch (error) {
+    if (error instanceof NewerFormatError || error instanceof EarlierFormatError) {
+      return [{ check: "journal", verdict: "fail", text: error.message }];
+    }
     if (error instanceof EtcdFault || error instanceof SharingError || isSystemError(error)) return [];
     throw error;
   }

@@ -4,86 +4,75 @@
  *
  * @module
  */
-import { UsageError } from "../../client/cli/command.ts";
 import { Libc } from "../../ffi/libc.ts";
 import type { Config } from "../config/config.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { repairEtcd } from "../store/etcd/repair.ts";
 import { DirectoryError, SharingError } from "../store/directory/errors.ts";
-import { decodeLines } from "../store/journal/codec.ts";
 import { ifExists, openFile, RecordFile, syncDirectory } from "../store/directory/local/files.ts";
 import { type LocalRecord, LocalReplay } from "../store/directory/local/journal_time.ts";
 import {
-  checkFormat,
+  checkLayout,
   makeDirectories,
   ownDirectory,
   pathOf,
   privateDirectoryOf,
 } from "../store/directory/local/owner.ts";
 import { compareSettings } from "../store/directory/local/settings.ts";
+import { checkExtent, readStatus, type Status } from "../store/directory/local/status.ts";
 import { readFloor, writeLimit } from "../store/directory/local/token_counter.ts";
 import { isOnNfs, NFS_NEEDS_FFI } from "../store/directory/nfs/mount.ts";
 import { isNfsDamaged, repairNfs } from "../store/directory/nfs/repair.ts";
 import { NfsThreads } from "../store/directory/nfs/threads.ts";
-import { FLOOR_MAX } from "../store/token_floor.ts";
-
-/** Parses the value of `--tokens-above`. Throws a UsageError. */
-export function parseToken(text: string | undefined): number | undefined {
-  if (text === undefined) return undefined;
-  if (/^\d+$/.test(text) && Number(text) <= FLOOR_MAX) return Number(text);
-  throw new UsageError(
-    `Invalid value ${JSON.stringify(text)} for --tokens-above: expected an integer from 0 to ${FLOOR_MAX}.`,
-  );
-}
+import { JournalDamagedError } from "../store/journal/format.ts";
+import { Replay } from "../store/journal/replay.ts";
+import { describeRepair, type RepairOptions, requestRepair } from "../store/repair.ts";
 
 /** Resolves to the text to print. Rejects with a DirectoryError, an EtcdFault or an OS error. */
-export async function runRepair(config: Config, tokensAbove?: number): Promise<string> {
-  const salvaged = await (config.etcd ? repairCluster : repairDirectory)(config, tokensAbove);
-  if (tokensAbove === undefined) return `${salvaged ?? "The journal is not damaged. Nothing was changed."}\n`;
+export async function runRepair(config: Config, options: RepairOptions = {}): Promise<string> {
+  const { tokensAbove } = options;
+  const salvaged = await (config.etcd ? repairCluster : repairDirectory)(config, options);
+  if (salvaged !== undefined) return `${salvaged}\n`;
+  if (tokensAbove === undefined) return "The journal is not damaged. Nothing was changed.\n";
   const raised = config.etcd
     ? `All new fencing tokens will exceed ${tokensAbove} once you have restarted the active server.`
     : `All new fencing tokens in ${config.directory} will exceed ${tokensAbove}.`;
-  return `${salvaged ?? "The journal is not damaged."}\n${raised}\n`;
+  return `The journal is not damaged.\n${raised}\n`;
 }
 
-/** Describes what was salvaged. `kept` is undefined if the journal was intact, and so is the result. */
-function describeSalvage(what: string, kept: number | undefined): string | undefined {
-  if (kept === undefined) return undefined;
-  return `Rewrote ${what}, which now has ${kept} locks and waiters. Locks, values and sessions that were recorded ` +
-    "in its damaged parts are lost, as are all locks of those sessions, and can be granted again. The keys of " +
-    "the remaining leases may no longer work. Fencing tokens keep rising.";
-}
-
-async function repairCluster(config: Config, tokensAbove: number | undefined): Promise<string | undefined> {
+async function repairCluster(config: Config, options: RepairOptions): Promise<string | undefined> {
   // Loading gRPC takes longer than a whole directory check by `doctor`.
   const { withEtcd } = await import("../cluster/etcd_client.ts");
-  const kept = await withEtcd(config, (calls, keys) => repairEtcd(calls, keys, SYSTEM_CLOCK, tokensAbove));
-  return describeSalvage("the journal in etcd", kept);
+  const repaired = await withEtcd(
+    config,
+    (calls, keys) => repairEtcd(calls, keys, SYSTEM_CLOCK, options),
+  );
+  return repaired && describeRepair("the journal in etcd", repaired);
 }
 
-async function repairDirectory(config: Config, tokensAbove: number | undefined): Promise<string | undefined> {
+async function repairDirectory(config: Config, options: RepairOptions): Promise<string | undefined> {
   const { directory } = config;
+  const { cause, tokensAbove } = options;
   if (tokensAbove !== undefined) prepareDirectory(config);
   if (!ifExists(() => Deno.statSync(privateDirectoryOf(directory)))) {
     throw new DirectoryError(`Cannot repair ${directory}: it is not a lock directory. Check --directory.`);
   }
-  checkFormat(directory);
+  checkLayout(directory);
   if (hasTerms(directory)) {
     await using threads = startThreads(config);
-    const kept = await repairNfs(threads, directory, tokensAbove);
-    return describeSalvage(`the journal in ${pathOf(directory, "terms")}`, kept);
+    const repaired = await repairNfs(threads, directory, options);
+    return repaired && describeRepair(`the journal in ${pathOf(directory, "terms")}`, repaired);
   }
-  const isDamaged = await isDirectoryDamaged(config);
-  if (!isDamaged && tokensAbove === undefined) return undefined;
-  using _owner = ownDirectory(directory);
-  if (tokensAbove !== undefined) raiseLimit(directory, tokensAbove);
-  if (!isDamaged) return undefined;
-  const path = pathOf(directory, "journal");
-  const copy = `${path}.damaged`;
-  ifExists(() => Deno.removeSync(copy));
-  // A link needs no disk space, and keeps the content because the file is replaced by a rename.
-  Deno.linkSync(path, copy);
-  return `${describeSalvage(path, salvage(path))} The damaged file is kept as ${copy}.`;
+  if (!await isDirectoryDamaged(config) && !cause && tokensAbove === undefined) return undefined;
+  using owner = ownDirectory(directory);
+  const status = readStatus(owner.file);
+  if (isLocalDamaged(directory, status) || cause) return salvage(directory, status, options);
+  using journal = new RecordFile(pathOf(directory, "journal"));
+  for (const _record of journal.read());
+  // A token limit beside an empty journal would be damage.
+  journal.prepare();
+  raiseLimit(directory, tokensAbove ?? 0);
+  return undefined;
 }
 
 /** Lets an empty directory store a token floor. A missing one may be a typing error. */
@@ -104,9 +93,8 @@ function prepareDirectory({ directory, libc: path }: Config): void {
 
 /** Raises the token limit of a local directory, whose owner file must be locked. */
 function raiseLimit(directory: string, token: number): void {
-  const path = pathOf(directory, "tokens");
-  using file = openFile(path);
-  writeLimit(file, Math.max(token, readFloor(file, path, SYSTEM_CLOCK.wallMs())));
+  using file = openFile(pathOf(directory, "tokens"));
+  writeLimit(file, Math.max(token, readLimit(directory)));
   for (const each of [privateDirectoryOf(directory), directory]) syncDirectory(each);
 }
 
@@ -116,10 +104,32 @@ export async function isDirectoryDamaged(config: Config): Promise<boolean> {
     await using threads = startThreads(config);
     return await isNfsDamaged(threads, config.directory);
   }
-  const bytes = ifExists(() => Deno.readFileSync(pathOf(config.directory, "journal")));
-  const lines = bytes ? [...decodeLines(bytes)] : [];
-  if (lines.some(({ records }) => !records)) return true;
-  return new LocalReplay(lines.flatMap(({ records }) => records as readonly LocalRecord[])).state.hasConflict;
+  using owner = ifExists(() => Deno.openSync(pathOf(config.directory, "owner")));
+  // On Windows, a running daemon's lock keeps others from reading the file.
+  return isLocalDamaged(
+    config.directory,
+    owner && Deno.build.os !== "windows" ? readStatus(owner) : undefined,
+  );
+}
+
+function isLocalDamaged(directory: string, status: Status | undefined): boolean {
+  const path = pathOf(directory, "journal");
+  using journal = new RecordFile<LocalRecord>(path, (path) => Deno.openSync(path));
+  const replay = new LocalReplay();
+  try {
+    if (ifExists(() => Deno.statSync(path))) { for (const record of journal.read()) replay.apply(record); }
+    checkExtent(directory, journal.extent, status);
+  } catch (error) {
+    if (error instanceof JournalDamagedError) return true;
+    throw error;
+  }
+  return replay.state.hasConflict;
+}
+
+function readLimit(directory: string): number {
+  const path = pathOf(directory, "tokens");
+  using file = openFile(path);
+  return readFloor(file, path, SYSTEM_CLOCK.wallMs());
 }
 
 /** Whether daemons have used the directory over NFS. */
@@ -137,13 +147,23 @@ function startThreads({ directory, libc: path }: Config): NfsThreads {
   return new NfsThreads({ libc: libc.path, hasLockFiles: false, onBroken: reportError });
 }
 
-/** Replaces a local journal by the state in its intact lines, and returns the number of requests. */
-function salvage(path: string): number {
+/** Replaces a local journal by the state in its intact lines, and describes the result. */
+function salvage(directory: string, status: Status | undefined, options: RepairOptions): string {
+  const path = pathOf(directory, "journal");
   using file = new RecordFile<LocalRecord>(path);
-  const { state: replay, last } = new LocalReplay(file.recover(() => {}));
-  replay.reconcile();
-  file.beginCompaction([...last ? [last] : [], ...replay.records()]);
+  const replay = new LocalReplay(new Replay({ isSalvage: true }));
+  for (const record of file.read({ isSalvage: true })) replay.apply(record);
+  const { state, last } = replay;
+  const token = Math.max(readLimit(directory), last?.tokenLimit ?? 0);
+  const repaired = requestRepair(state, { ...options, token, wallMs: SYSTEM_CLOCK.wallMs() });
+  raiseLimit(directory, repaired.tokenFloor);
+  const copy = `${path}.damaged`;
+  ifExists(() => Deno.removeSync(copy));
+  // A link needs no disk space, and keeps the content because the file is replaced by a rename.
+  Deno.linkSync(path, copy);
+  const generation = Math.max(file.extent[0], status?.written[0] ?? 0) + 1;
+  file.beginCompaction([...last ? [last] : [], ...state.records()], generation);
   file.finishCompaction();
   file.sync();
-  return [...replay.requests()].length;
+  return `${describeRepair(path, repaired)} The previous file is kept as ${copy}.`;
 }

@@ -8,6 +8,7 @@
  * @module
  */
 import { setTimeout as sleep } from "node:timers/promises";
+import { parseTokenFloor } from "../../client/cli/backup.ts";
 import { EXIT_CODES, type ParsedArgs } from "../../client/cli/command.ts";
 import { durationText, printData, printMessage } from "../../client/cli/output.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
@@ -37,8 +38,7 @@ import { type Audit, AuditFile, auditInLog } from "../observe/audit.ts";
 import { fetchSecretUrl, loadTracing, type Tracing } from "../observe/tracing.ts";
 import { AccessKeysFileError } from "../auth/access_keys.ts";
 import { EtcdFault } from "../store/etcd/calls.ts";
-import { KeyLayoutError } from "../store/etcd/terms.ts";
-import { JournalDamagedError } from "../store/journal/codec.ts";
+import { EarlierFormatError, JournalError } from "../store/journal/format.ts";
 import { DirectoryError } from "../store/directory/errors.ts";
 
 /** Exit code after an internal error. */
@@ -143,9 +143,11 @@ export async function doctor(argv: readonly string[]): Promise<number> {
 /** Runs `distrilock repair`. Resolves to the exit code. */
 export async function repair(args: ParsedArgs): Promise<number> {
   return await reportStartErrors(async () => {
-    const { parseToken, runRepair } = await import("./repair.ts");
+    const { runRepair } = await import("./repair.ts");
     const config = configOf(args, readEnvironment, Deno.readTextFileSync);
-    await printData(await runRepair(config, parseToken(args.text("tokens-above"))));
+    const cause = args.has("rolled-back") ? "rollback" : undefined;
+    const tokensAbove = parseTokenFloor(args.text("tokens-above"));
+    await printData(await runRepair(config, { cause, tokensAbove }));
     return EXIT_CODES.ok;
   });
 }
@@ -189,8 +191,8 @@ function isStartError(error: unknown): error is Error {
   const kinds = [
     LibcUnavailableError,
     DirectoryError,
-    JournalDamagedError,
-    KeyLayoutError,
+    JournalError,
+    EarlierFormatError,
     EtcdFault,
     LimitsError,
     MemberError,

@@ -47,10 +47,12 @@ import {
   type ActiveState,
   type Candidate,
   type Election,
+  LINK,
+  linkMismatch,
   type Term,
   TERM_BYTES,
 } from "../store/election.ts";
-import { JournalDamagedError } from "../store/journal/codec.ts";
+import { JournalError } from "../store/journal/format.ts";
 import { Store } from "../store/store.ts";
 import { Forwarder, isLocalRequest } from "./forwarder.ts";
 import { Proxies } from "./proxy.ts";
@@ -139,7 +141,7 @@ export class ClusterNode {
     const hasAccessKeys = config.accessKeys !== null;
     const validityMs = context.limits.clusterValidityMs;
     const settings = { hasAccessKeys, hasApiKey: config.apiKey !== null, validityMs };
-    this.#identity = { name, host, port: this.#listener.addr.port, tls: published, ...settings };
+    this.#identity = { ...LINK, name, host, port: this.#listener.addr.port, tls: published, ...settings };
     this.#log = throttledLog(log, this.#resources.use(new Throttle()));
     this.#proxies = new Proxies({
       daemon: this.#id,
@@ -371,9 +373,12 @@ export class ClusterNode {
         return isEligible();
       },
       follow: (active) => {
-        this.#pollFailure = undefined;
-        this.#follow(active?.key === this.#lastKey ? undefined : active);
-        return this.#activeState;
+        const mismatch = this.#pollFailure = active && linkMismatch(active);
+        this.#follow(mismatch || active?.key === this.#lastKey ? undefined : active);
+        if (!mismatch) return this.#activeState;
+        this.#log.warn("cluster.version_mismatch", { finding: mismatch });
+        // The store shows when that daemon has stopped.
+        return "silent";
       },
       onOutage: (reason) => {
         this.#pollFailure = reason;
@@ -514,10 +519,10 @@ export class ClusterNode {
     } catch (error) {
       if (error === signal.reason) return;
       // A local daemon exits, because `repair` needs the directory to itself.
-      if (!(error instanceof JournalDamagedError) || this.#isLocal) throw error;
+      if (!(error instanceof JournalError) || this.#isLocal) throw error;
       // Keep the term, so that no other daemon tries, and managed etcd stays up for the repair.
       standbys.damage = error.message;
-      log.error("store.journal_damaged", { finding: error.message });
+      log.error(error.event, { finding: error.message });
     }
     this.#notify();
   }

@@ -39,15 +39,17 @@ const PERIODS_MAX = 100;
 const IS_FRAGMENT = "(restored IS NOT NULL OR outcome = 'server-stopped')";
 const IS_IN_RANGE = "(requested <= :until AND ended >= :since)";
 
-// Exclusive locking lets the write-ahead log work without a memory-mapped file, which would kill the whole
-// process with SIGBUS on a disk error. Both large indexes cover the filters, so a search reads no entry.
+/** Raise it with every change to the tables or to what they contain. */
+const FORMAT = 1;
+
+// Both large indexes cover the filters, so a search reads no entry.
 const SCHEMA = `
-  PRAGMA locking_mode = EXCLUSIVE;
   PRAGMA auto_vacuum = INCREMENTAL;
   PRAGMA journal_mode = WAL;
   PRAGMA journal_size_limit = 4194304;
   PRAGMA synchronous = NORMAL;
   PRAGMA temp_store = MEMORY;
+  PRAGMA user_version = ${FORMAT};
   CREATE TABLE IF NOT EXISTS entries (
     id INTEGER PRIMARY KEY, unfinished_key INTEGER, importance INTEGER, name TEXT, name_group TEXT,
     token INTEGER, requested INTEGER, granted INTEGER, restored INTEGER, ended INTEGER, kept INTEGER,
@@ -87,6 +89,10 @@ export class HistoryDatabase {
   constructor(path: string) {
     this.#database = new DatabaseSync(path);
     try {
+      // Exclusive locking lets the write-ahead log work without a memory-mapped file, which would kill the
+      // whole process with SIGBUS on a disk error.
+      this.#database.exec("PRAGMA locking_mode = EXCLUSIVE");
+      this.#checkFormat();
       this.#database.exec(SCHEMA);
       this.#database.function("readable", (name) => Number(this.#mayRead(name as string)));
       this.endPeriod("crashed");
@@ -94,6 +100,19 @@ export class HistoryDatabase {
       this.close();
       throw error;
     }
+  }
+
+  #checkFormat(): void {
+    const { format, tables } = this.#all<{ format: number; tables: number }>(
+      "SELECT user_version AS format, (SELECT count(*) FROM sqlite_schema) AS tables FROM pragma_user_version",
+    )[0]!;
+    if (format === FORMAT || (format === 0 && tables === 0)) return;
+    throw new Error(
+      `it was written by ${
+        format > FORMAT ? "a newer" : "an earlier"
+      } version, in format ${format}. This one ` +
+        `reads format ${FORMAT}. The file was left intact. Use that version, or move the file away.`,
+    );
   }
 
   /** The size of the data, without free pages and the log. */

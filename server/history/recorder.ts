@@ -80,6 +80,7 @@ export class HistoryRecorder implements TableObserver {
   #bucket = BUCKET_SIZE;
   /** The highest importance that was dropped since the last flush. */
   #dropped: Importance | undefined;
+  readonly #gaps: HistoryGap[] = [];
   #flushedMs: number;
   #heartbeatDueMs = 0;
   #pendingBatches = 0;
@@ -206,11 +207,17 @@ export class HistoryRecorder implements TableObserver {
     return records;
   }
 
+  /** Declares a period in which the history may lack holders. */
+  addGap(gap: HistoryGap): void {
+    this.#gaps.push(gap);
+  }
+
   #takeGaps(now: number): HistoryGap[] {
-    if (this.#dropped === undefined) return [];
+    const gaps = this.#gaps.splice(0);
+    if (this.#dropped === undefined) return gaps;
     const message = `${DROPPED_ENTRIES[this.#dropped]} were only partly recorded, because of the load.`;
     this.#dropped = undefined;
-    return [{ from: this.#wallMs(this.#flushedMs), to: this.#wallMs(now), message }];
+    return [...gaps, { from: this.#wallMs(this.#flushedMs), to: this.#wallMs(now), message }];
   }
 
   /** Returns an entry for each name that the client requested. NL locks have none: they block nobody. */

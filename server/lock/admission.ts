@@ -52,6 +52,8 @@ export interface Admitter {
    * then fails with STORE_UNAVAILABLE instead of being reported as blocked.
    */
   readonly outage: string | undefined;
+  /** Like {@link outage}, while a recovery pauses the grants of a store that works. */
+  readonly pauseText?: string | undefined;
 }
 
 /** The values of the names. */

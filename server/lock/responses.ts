@@ -76,14 +76,14 @@ export class Responder {
   /** Receives every lock event. Unset while there are no watches, to avoid the cost of building events. */
   onEvent: ((event: LockEvent) => void) | undefined = undefined;
 
-  readonly #admitter: Pick<Admitter, "outage" | "isPending">;
+  readonly #admitter: Pick<Admitter, "outage" | "pauseText" | "isPending">;
 
   /** `epochMs` returns the Unix time in milliseconds at monotonic zero. */
   constructor(
     emit: EffectSink,
     { epochMs, admitter }: {
       epochMs: () => number;
-      admitter: Pick<Admitter, "outage" | "isPending">;
+      admitter: Pick<Admitter, "outage" | "pauseText" | "isPending">;
     },
   ) {
     this.#emit = emit;
@@ -130,7 +130,7 @@ export class Responder {
       if (blockedBy.push(partyOf(blocker, this.#epochMs())) === BLOCKED_BY_MAX) break;
     }
     const session = requestOf(waiter).session.id;
-    const { outage } = this.#admitter;
+    const outage = this.#admitter.outage ?? this.#admitter.pauseText;
     if (!isHeld && outage !== undefined) {
       const message = `${errorPrefix(waiter)}. ${outage}`;
       return this.#refuseWaiter(waiter, { code: "STORE_UNAVAILABLE", message });

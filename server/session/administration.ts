@@ -67,6 +67,7 @@ export class Administration {
       uptime: Math.round(clock.now() - this.#startMs),
       guarantee: store.guarantee,
       draining: sessions.drain.remainingMs(caller) !== undefined,
+      recovery: store.recovery.status,
       counts: {
         connections: connectionCount(),
         sessions: sessions.size,
@@ -87,6 +88,16 @@ export class Administration {
     const found = await health.forget(server);
     if (found) sessions.audit("daemon.forget", { ...auditFields(caller), server });
     return { found };
+  }
+
+  /** Ends the pause of a recovery. */
+  resumeGrants(caller: Caller): { readonly wasPaused: boolean } {
+    const { sessions, batch } = this.#options;
+    const { recovery } = sessions.store;
+    const wasPaused = recovery.isPaused;
+    if (wasPaused) sessions.audit("store.resume_grants", auditFields(caller));
+    batch(() => recovery.resume(sessions.clock.now()));
+    return { wasPaused };
   }
 
   /** Drains the daemon that the caller is connected to. Returns the milliseconds left until the deadline. */

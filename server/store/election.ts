@@ -5,14 +5,22 @@
  * @module
  */
 import type { Guarantee } from "../../client/protocol/messages.ts";
+import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import type { Timers } from "../runtime/deadlines.ts";
+import { randomString } from "../runtime/random_string.ts";
 import type { Persistence } from "./store.ts";
 
 /** The random bytes in a term id. */
 export const TERM_BYTES = 9;
 
+/** The version of the protocol between daemons (`server/cluster/wire.ts`). Raise it with every change. */
+export const LINK = { link: 1, version: SOFTWARE_VERSION };
+
 /** How standbys reach the active daemon. */
 export interface ActiveDaemon {
+  /** See {@link LINK}. No later version may move these two fields. */
+  readonly link: number;
+  readonly version: string;
   readonly term: string;
   readonly name: string;
   readonly host: string;
@@ -28,6 +36,20 @@ export interface ActiveDaemon {
   readonly validityMs?: number;
   /** The certificate (PEM) to trust for the connection, and its host name. Absent without TLS. */
   readonly tls?: { readonly certificate: string; readonly hostname: string } | undefined;
+}
+
+/** Returns why this process cannot connect to a daemon's peer port, if their versions differ. */
+export function linkMismatch({ link = 0, version = "from before 0.1.0" }: ActiveDaemon): string | undefined {
+  if (link === LINK.link) return undefined;
+  return `the active server runs distrilock ${version} with link version ${link}, and this one ` +
+    `${LINK.version} with link version ${LINK.link}. Upgrade ${
+      link > LINK.link ? "this" : "the active"
+    } one.`;
+}
+
+/** Returns the identity with which `repair` takes a term of its own. */
+export function repairingDaemon(): ActiveDaemon {
+  return { ...LINK, term: randomString(TERM_BYTES), name: "distrilock repair", host: "", port: 0, key: "" };
 }
 
 /**
@@ -107,7 +129,7 @@ export interface Term {
   readonly outage: string | undefined;
   /** Whether a daemon that has called {@link Election.announce} may still be running, even if frozen. */
   readonly isRunning?: (daemon: string) => boolean;
-  /** Reads the journal. Rejects with a JournalDamagedError, an OS error or the error of `pause`. */
+  /** Reads the journal. Rejects with a JournalError, an OS error or the error of `pause`. */
   recover(options: RecoverOptions): Promise<Persistence>;
   /** Starts committing the changes of the restored table, and confirming its output. */
   serve(host: JournalHost): void;

@@ -41,9 +41,17 @@ import type { Timers } from "../runtime/deadlines.ts";
 import { type Deferred, deferred, getOrCreate } from "../runtime/portable.ts";
 import { isPlainName } from "./directory/file_names.ts";
 import { JournalWriter, type SessionStatus } from "./journal/writer.ts";
-import { compareForRestore, type JournalSink, type SavedLock, VALUES_MAP } from "./journal/records.ts";
+import {
+  compareForRestore,
+  type JournalSink,
+  type MapName,
+  type SavedLock,
+  type SavedRequest,
+  VALUES_MAP,
+} from "./journal/records.ts";
 import type { Replay } from "./journal/replay.ts";
 import type { ExternalMode, LockFiles, LockFilesHost } from "./directory/lock_files/lock_files.ts";
+import { type Loss, Recovery } from "./recovery.ts";
 import { Values } from "./values.ts";
 
 /** How many requests {@link Store.restoreAll} restores between two pauses. */
@@ -57,8 +65,6 @@ const CONGESTION_POLL_MS = 10;
 export interface Persistence {
   /** Why no lock can be granted at the moment, if that is the case. */
   readonly outage: string | undefined;
-  /** How long nothing may be granted, because locks may be missing. */
-  readonly pauseMs?: number;
   /** Returns a token above all earlier tokens. */
   nextToken(): number | Fault;
   readonly guarantee: Guarantee;
@@ -75,8 +81,6 @@ export interface Persistence {
   raiseTokens(floor: number): number;
   /** Announces that the next journal write changes a lock with this grace period. */
   protect?(graceMs: number): void;
-  /** Sets {@link pauseMs} to 0. */
-  endPause?(): void;
 }
 
 /** Options of {@link Store}. */
@@ -124,6 +128,8 @@ export class Store implements Admitter {
   /** The mechanism that enforces mutual exclusion. */
   readonly guarantee: Guarantee;
   readonly values: Values;
+  /** The owner of the sessions starts it, in a batch. */
+  readonly recovery: Recovery;
   /**
    * Set by the owner of the sessions. Responses that come later are delayed while this is true. Otherwise a
    * batch of large responses would overflow the output buffer, and disconnect a healthy client.
@@ -153,6 +159,13 @@ export class Store implements Admitter {
     this.values = new Values(this.map(VALUES_MAP), limits, () => persistence?.journal.requestSync?.());
     const epochMs = () => this.epochMs;
     const table = this.table = new LockTable({ admitter: this, journal, effects, timers, limits, epochMs });
+    this.recovery = new Recovery({
+      saved: this.map("recovery"),
+      clock,
+      timers,
+      apply: (loss) => this.#applyRecovery(loss),
+      onResume: (now) => table.retryAll(now),
+    });
     this.#files = openLockFiles?.({
       clock,
       timers,
@@ -172,6 +185,10 @@ export class Store implements Admitter {
     return this.#persistence?.outage ?? this.#options.standby?.outage();
   }
 
+  get pauseText(): string | undefined {
+    return this.recovery.pauseText;
+  }
+
   /** Whether the store can currently process requests. */
   get available(): boolean {
     return this.outage === undefined;
@@ -179,7 +196,7 @@ export class Store implements Admitter {
 
   /** A current problem, which may be set even while the store is available. Never contains lock names. */
   get problem(): string | undefined {
-    return this.outage ?? this.#files?.problem;
+    return this.outage ?? this.pauseText ?? this.#files?.problem;
   }
 
   /** Releases the kernel locks, because the term has ended. Idempotent. */
@@ -191,7 +208,7 @@ export class Store implements Admitter {
   // Admissions, for the table
 
   admit(candidate: Candidate, modes: Mode): Admission {
-    if (this.#persistence?.pauseMs) return "external";
+    if (this.recovery.isPaused) return "external";
     const admission = this.#files?.admit(candidate, modes) ?? true;
     if (admission !== true) return admission;
     const token = this.nextToken();
@@ -228,7 +245,7 @@ export class Store implements Admitter {
   }
 
   /** Returns a map that is saved with the locks. Its values must be immutable and serializable as JSON. */
-  map<T>(name: string): Map<string, T> {
+  map<T>(name: MapName): Map<string, T> {
     return this.#writer?.map(name) ?? new Map();
   }
 
@@ -269,9 +286,8 @@ export class Store implements Admitter {
    * JournalDamagedError if the journal contradicts itself.
    */
   async restoreAll(pause: () => Promise<void>, perSlice = RESTORES_PER_SLICE): Promise<RestoredSession[]> {
-    const { clock, timers } = this.#options;
     assert(this.#persistence && this.#writer, "only a persistent store is restored");
-    const { recovered, epochMs, pauseMs = 0 } = this.#persistence;
+    const { recovered, epochMs } = this.#persistence;
     const sessions = this.#restoreSessions(recovered, epochMs);
     const requests = [...recovered.requests()].sort((one, other) =>
       compareForRestore(one.saved, other.saved)
@@ -282,16 +298,15 @@ export class Store implements Admitter {
       this.#restoreRequest(request, epochMs);
     }
     this.#writer.finishRestore();
-    if (pauseMs > 0) {
-      const task = { dueMs: Infinity, heapIndex: -1, run: (now: number) => this.#endPause(now) };
-      timers.set(task, clock.now() + pauseMs);
-    }
     return sessions;
   }
 
-  #endPause(now: number): void {
-    this.#persistence?.endPause?.();
-    this.table.retryAll(now);
+  #applyRecovery({ tokenFloor, isDoubtful }: Loss & { readonly isDoubtful: boolean }): void {
+    this.raiseTokens(tokenFloor);
+    if (!isDoubtful) return;
+    this.values.invalidateAll();
+    // Saves what `#restoreRequest` has changed.
+    for (const request of this.table.allRequests()) this.#writer!.change(request);
   }
 
   /** Opens the saved sessions, and returns those that have a client. */
@@ -311,6 +326,7 @@ export class Store implements Admitter {
 
   #restoreRequest({ id, lock, saved }: SavedLock, epochMs: number): void {
     const { persistence, clock } = this.#options;
+    if (this.recovery.isRequested && this.recovery.isDoubtful && !isKeptSession(id)) saved = withDoubt(saved);
     const { command, entries, sinceMs, endsMs, ttlMs } = saved;
     for (const { name, mode, token } of entries) {
       const heldModes = token > 0 ? this.table.resources.get(name)?.heldModes ?? 0 : 0;
@@ -332,8 +348,8 @@ export class Store implements Admitter {
 
   /** While nothing can be journaled, the holder could not be notified, but its lock file would be free. */
   break(command: Break, now: number): void {
-    const { outage, pauseMs } = this.#persistence ?? {};
-    if (outage === undefined || pauseMs) return this.table.break(command, now);
+    const outage = this.#persistence?.outage;
+    if (outage === undefined) return this.table.break(command, now);
     const { session, request, name } = command;
     const message = `Cannot break "${name}": ${outage}`;
     this.#options.effects({ type: "refused", session, request, code: "STORE_UNAVAILABLE", message });
@@ -408,8 +424,8 @@ export class Store implements Admitter {
       names,
       (name, done) => this.#files!.inspect(name, done),
       (found) => {
-        const { pauseMs, outage: message = "" } = this.#persistence ?? {};
-        const own: ExternalMode = pauseMs ? { code: "STORE_UNAVAILABLE", message } : found.get(name) ?? null;
+        const message = this.pauseText;
+        const own: ExternalMode = message ? { code: "STORE_UNAVAILABLE", message } : found.get(name) ?? null;
         const isHeld = this.table.resources.withSlots(name).some(({ held }) => held.size > 0);
         if (own && typeof own === "object" && !isHeld) return { type: "refused", session, request, ...own };
         return respond((each) => typeof found.get(each) === "string" ? found.get(each) as Mode : null);
@@ -450,6 +466,16 @@ export class Store implements Admitter {
     const queries = this.#queries.size > 0 ? this.#queries.get(session) : undefined;
     return queries && queries.count >= QUERIES_MAX ? (queries.backlog ??= deferred()).promise : undefined;
   }
+}
+
+/**
+ * Allows for a missing renewal by restarting a lock's TTL, and for a missing value by disowning the last one.
+ */
+function withDoubt(saved: SavedRequest): SavedRequest {
+  if (saved.entries[0]!.token === 0) return saved;
+  const entries = saved.entries.map((entry) => ({ ...entry, valueOpen: false }));
+  // The table ends a restored lock one TTL from now at the latest.
+  return { ...saved, entries, endsMs: saved.ttlMs === null ? saved.endsMs : null };
 }
 
 /**

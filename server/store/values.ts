@@ -97,6 +97,13 @@ export class Values implements ValueStore {
     if (value) this.#write(key, value.text === "" ? undefined : { ...value, isReleased: true });
   }
 
+  /** Marks every value invalid until its next `set`, because a later one may be missing. */
+  invalidateAll(): void {
+    for (const [key, value] of this.#rows) {
+      if (value.isReleased) this.#write(key, { ...value, isReleased: false });
+    }
+  }
+
   /** Stores the value of a lock file. */
   import(fileName: string, value: StoredValue): void {
     const name = lockNameOf(fileName);

@@ -7,6 +7,7 @@ import { checkRestored, fillServer, nextToken } from "../support/daemon/backup.t
 import { startBehindStandby, startDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
 import { FakeEtcd } from "../support/etcd/fake_etcd.ts";
 
+const UP_TO_DATE = { upToDate: true };
 const STORES = ["directory", "cluster"] as const;
 
 /** Starts a store with two clients. On a directory, each has its own daemon. */
@@ -50,6 +51,7 @@ for (const from of STORES) {
       // Put the source far ahead of the clock, and leave a lock file with a low token in the target.
       await source.administrator.restore(
         edit((await source.administrator.backup()).file, { token: 2 ** 50 }),
+        UP_TO_DATE,
       );
       await nextToken(target.client);
       const jobs = await fillServer(source.client);
@@ -57,7 +59,8 @@ for (const from of STORES) {
       deepEqual([summary.values, summary.jobs, summary.held], [3, 2, []]);
       const lastToken = await nextToken((await source.restart()).client);
       ok(lastToken > 2 ** 50);
-      deepEqual(await target.administrator.restore(file), summary);
+      const { recovery, ...restored } = await target.administrator.restore(file, UP_TO_DATE);
+      deepEqual([restored, recovery.resumesIn], [summary, 0]);
       await checkRestored(target.client, jobs, lastToken);
       await checkRestored((await target.restart()).client, jobs, lastToken);
     });
@@ -73,7 +76,7 @@ for (const from of STORES) {
     deepEqual(held, ["a/b", "pool", "report"]);
     await rejects(target.administrator.restore(file), { code: "BUSY", message: /"pool", "report".*--force/ });
     equal((await target.administrator.backup()).values, 0);
-    await target.administrator.restore(file, { force: true });
+    await target.administrator.restore(file, { force: true, ...UP_TO_DATE });
     deepEqual((await target.client.acquire("report", { wait: 0 })).value, { text: "half", valid: false });
   });
 
@@ -130,9 +133,9 @@ Deno.test("[P-141] an incomplete restore can be repeated, and a complete one can
   const jobs = await fillServer(source.client);
   const { file } = await source.administrator.backup();
   const { values } = JSON.parse(gunzipSync(file).toString());
-  await target.administrator.restore(edit(file, { values: values.slice(0, 1), jobs: [] }));
+  await target.administrator.restore(edit(file, { values: values.slice(0, 1), jobs: [] }), UP_TO_DATE);
   equal((await target.administrator.backup()).values, 1);
-  await target.administrator.restore(file);
+  await target.administrator.restore(file, UP_TO_DATE);
   await rejects(target.administrator.restore(file), { message: /already has all values and jobs/ });
   await checkRestored(target.client, jobs, await nextToken(source.client));
 });
@@ -143,6 +146,7 @@ Deno.test("[P-142] a restore skips the tokens that may have been issued since th
   const { file } = await target.administrator.backup();
   await target.administrator.restore(
     edit(file, { token: 2 ** 50, created: Date.now() - weekSeconds * 1_000 }),
+    UP_TO_DATE,
   );
   ok(await nextToken(target.client) > 2 ** 50 + weekSeconds * TOKENS_PER_SECOND);
 });

@@ -229,6 +229,7 @@ function nativeCases({ held: { session, lock, token }, lease }: Scene): Cases<ob
       kick: requires("admin", { session, reason: "test" }),
       status: requires("admin", {}),
       health: requires("admin", {}),
+      resumeGrants: requires("admin", {}),
       forget: requires("admin", { server: "a" }),
       backup: requires("admin", { offset: 0 }),
       restore: requires("admin", { offset: 0, data: "" }),

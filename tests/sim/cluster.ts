@@ -11,7 +11,7 @@ import { AssertionError } from "../../server/runtime/assert.ts";
 import type { LogFields } from "../../server/runtime/log.ts";
 import { createApp } from "../../server/api/rest/routes.ts";
 import { joinThrough } from "../../server/cluster/join.ts";
-import { JournalDamagedError } from "../../server/store/journal/codec.ts";
+import { JournalDamagedError } from "../../server/store/journal/format.ts";
 import { Store } from "../../server/store/store.ts";
 import type { Deployment } from "../support/model/environment.ts";
 import { Disk } from "./disk.ts";
@@ -50,6 +50,10 @@ export class Cluster implements Deployment {
   /** Its process, and when that has become active. */
   term: { readonly process: Process; readonly sinceMs: number } | undefined;
   journal: Deployment["journal"] = "intact";
+  /** Set by the faults that can lose acknowledged state. */
+  hasLostState = false;
+  /** How often a daemon has applied the recovery rule. */
+  recoveries = 0;
   drainTimedOutAtMs = -Infinity;
 
   constructor(readonly world: World, readonly store: StoreKind) {
@@ -77,6 +81,11 @@ export class Cluster implements Deployment {
   onDamageReported(): void {
     this.world.check(this.journal !== "intact", "[I-21] An intact journal is reported as damaged.");
     this.journal = "reported";
+  }
+
+  onRecovery(cause: unknown): void {
+    this.world.check(this.hasLostState, `A daemon has paused its grants without a loss (${cause}).`);
+    this.recoveries++;
   }
 
   isHalfOpen(process: Process): boolean {
@@ -148,6 +157,7 @@ export class Server {
         cluster.active = this;
         cluster.term = { process: this.process, sinceMs: world.nowMs };
       }
+      if (event === "store.recovery") cluster.onRecovery(fields.cause);
       if (event === "store.journal_damaged") cluster.onDamageReported();
       world.log(
         `${event} ${JSON.stringify(fields, (_, value) => value instanceof Error ? value.message : value)}`,

@@ -11,16 +11,14 @@ import { decodeChunk, Keys } from "../../server/store/etcd/keys.ts";
 import { repairEtcd } from "../../server/store/etcd/repair.ts";
 import type { JobRecord } from "../../server/jobs/records.ts";
 import { decodeLines } from "../../server/store/journal/codec.ts";
-import type { JournalRecord } from "../../server/store/journal/records.ts";
 import { Replay } from "../../server/store/journal/replay.ts";
 import { pathOf } from "../../server/store/directory/local/owner.ts";
 import { latestTermOf } from "../../server/store/directory/nfs/terms.ts";
 import type { Random } from "../support/model/environment.ts";
-import { HTTP_TTL_MS_MAX } from "../support/model/http_workload.ts";
 import type { SimulatedApplication } from "./application.ts";
 import type { FakeEtcd } from "../support/etcd/fake_etcd.ts";
 import type { Cluster, Server, StoreKind } from "./cluster.ts";
-import type { Disk } from "./disk.ts";
+import type { Disk, Inode } from "./disk.ts";
 import { Host, Process } from "./world.ts";
 
 /** The randomly chosen targets and duration of a fault. */
@@ -30,6 +28,8 @@ interface Context {
   readonly application: SimulatedApplication;
   readonly random: Random;
   readonly untilMs: number;
+  /** When the earlier faults have ended, or will end. */
+  readonly quietSinceMs: number;
 }
 
 interface Fault {
@@ -42,7 +42,9 @@ interface Fault {
   readonly isSurvivable?: true;
   /** How often the fault is chosen. Default: 1. */
   readonly weight?: number;
-  inject(context: Context): void;
+  /** Whether no other fault may begin until `inject` has resolved. */
+  readonly isExclusive?: true;
+  inject(context: Context): unknown;
 }
 
 const FILE_STORES = ["directory", "nfs", "local"] as const;
@@ -147,7 +149,8 @@ export const FAULTS: readonly Fault[] = [
     weight: 2,
     stores: ["directory", "local"],
     isSevere: true,
-    inject({ cluster: { world, servers, disk }, server, application }) {
+    inject({ cluster, cluster: { world, servers, disk }, server, application }) {
+      cluster.hasLostState = true;
       for (const each of servers) each.process.kill();
       server.host.bootAtMs = world.nowMs;
       disk.losePower();
@@ -192,7 +195,15 @@ export const FAULTS: readonly Fault[] = [
       server.process.kill();
     },
   },
-  { name: "journal damage", isSevere: true, inject: damageJournal },
+  { name: "journal damage", weight: 2, isSevere: true, inject: damageJournal },
+  {
+    name: "etcd rollback",
+    weight: 8,
+    stores: ["etcd"],
+    isSevere: true,
+    isExclusive: true,
+    inject: rollBackEtcd,
+  },
   {
     name: "full etcd",
     weight: 2,
@@ -260,29 +271,77 @@ function termCount(disk: Disk): number {
   return latestTermOf(disk.list(pathOf("/locks", "terms")));
 }
 
-/** Flips a bit in the journal, and crashes the daemon, so that the next one must read it. */
+/** Makes etcd forget its latest writes under running daemons, all of which have seen some of them. */
+async function rollBackEtcd(
+  { cluster, application: { checker }, random, quietSinceMs }: Context,
+): Promise<void> {
+  const { world, etcd, servers } = cluster;
+  const { revision } = etcd.state;
+  const processes = servers.map(({ process }) => process);
+  if (quietSinceMs > world.nowMs || !cluster.active || cluster.journal !== "intact") return;
+  etcd.flakyUntilMs = 0;
+  await world.sleep(1_500 + random.below(1_500), world.root);
+  const areRunning = processes.every(({ isAlive, isTerminating }) => isAlive && !isTerminating);
+  if (!areRunning || etcd.state.isCompacted(revision) || world.latencyMsMax > 100) return;
+  world.log(`etcd is rolled back to revision ${revision}`);
+  etcd.state.rollBack(revision);
+  cluster.hasLostState = true;
+  checker.mayLoseValues = true;
+  const jobs = intactJobs(chunksOf(etcd.state, new Keys("distrilock/")));
+  checker.forgetJobs(({ name, due }) => (jobs.get(name)?.covered ?? 0) >= due);
+  const { recoveries } = cluster;
+  for (
+    const endMs = world.nowMs + 30_000;
+    cluster.recoveries === recoveries;
+    await world.sleep(200, world.root)
+  ) {
+    world.check(world.nowMs < endMs, "[I-21] No daemon has noticed a rollback of etcd.");
+  }
+}
+
+/** Flips a bit, removes a line that is not the last, or empties the file. */
+function damageFile(file: Inode, random: Random): void {
+  const lines = Buffer.from(file.bytes).toString("latin1").match(/.*\n/g) ?? [];
+  const kind = random.pick(["flip", "flip", "remove", "empty"]);
+  if (kind === "empty") return file.resize(0);
+  if (kind === "flip" || lines.length < 2) return flipBit(file.bytes, random);
+  lines.splice(random.below(lines.length - 1), 1);
+  const bytes = Buffer.from(lines.join(""), "latin1");
+  file.resize(bytes.length);
+  file.bytes.set(bytes);
+}
+
+function flipBit(bytes: Uint8Array, random: Random): void {
+  bytes[random.below(bytes.length)]! ^= 1 << random.below(8);
+}
+
+/** Damages the journal, and crashes the daemon, so that the next one must read it. */
 function damageJournal({ cluster, application: { checker }, random }: Context): void {
   const { world, etcd, disk, store, servers } = cluster;
   const config = readConfig(["--directory=/locks"], () => undefined, () => "");
   const keys = new Keys(config.etcdPrefix);
   const key = random.pick([keys.head, ...etcd.state.keys(`${keys.prefix}log/`)]);
-  const stored = store === "etcd" ? etcd.state.get(key)?.value : journalFiles(disk).at(0);
+  const stored = store === "etcd" ? etcd.state.get(key)?.value : journalFiles(disk).at(0)?.bytes;
   // Both documented kinds of data loss at once could leave no trace of a lock.
   if (!stored?.length || cluster.journal !== "intact" || etcd.state.space !== "free" || disk.hasFailed) {
     return;
   }
-  const bytes = store === "etcd" ? Uint8Array.from(stored) : stored;
-  bytes[random.below(bytes.length)]! ^= 1 << random.below(8);
-  if (store === "etcd") etcd.state.set(key, bytes);
+  if (store === "etcd") {
+    const bytes = Uint8Array.from(stored);
+    flipBit(bytes, random);
+    etcd.state.set(key, bytes);
+  } else damageFile(journalFiles(disk)[0]!, random);
   cluster.journal = "damaged";
+  cluster.hasLostState = true;
   (cluster.active ?? servers[0]!).process.kill();
-  // The operator follows the documentation, and waits until the locks have expired.
+  // The operator repairs at once. The recovery pause outlasts every grace period and TTL of the workload.
   const operator = new Process(new Host(world, "ops"));
   operator.after(0, async () => {
-    while (cluster.journal !== "reported") await world.sleep(5_000);
-    await world.sleep(1.1 * HTTP_TTL_MS_MAX);
+    while (cluster.journal !== "reported") await world.sleep(500);
     checker.mayLoseValues = true;
-    const journal = store === "etcd" ? chunksOf(etcd.state, keys) : Buffer.concat(journalFiles(disk));
+    const journal = store === "etcd"
+      ? chunksOf(etcd.state, keys)
+      : Buffer.concat(journalFiles(disk).map(({ bytes }) => bytes));
     const jobs = intactJobs(journal);
     checker.forgetJobs(({ name, due }) => (jobs.get(name)?.covered ?? 0) >= due);
     const repair = () =>
@@ -301,9 +360,9 @@ function damageJournal({ cluster, application: { checker }, random }: Context): 
 }
 
 /** Returns the local journal, or the segments on NFS, oldest first. */
-function journalFiles(disk: Disk): Uint8Array[] {
-  return [...disk.paths].filter(([path]) => /\/(journal|terms\/\d+\.\d+)$/.test(path)).map(([, { bytes }]) =>
-    bytes
+function journalFiles(disk: Disk): Inode[] {
+  return [...disk.paths].filter(([path]) => /\/(journal|terms\/\d+\.\d+)$/.test(path)).map(([, file]) =>
+    file
   );
 }
 
@@ -315,7 +374,7 @@ function chunksOf(etcd: FakeEtcd, keys: Keys): Uint8Array {
 function intactJobs(journal: Uint8Array): ReadonlyMap<string, JobRecord> {
   const replay = new Replay();
   for (const { records = [] } of decodeLines(journal)) {
-    for (const record of records) replay.apply(record as JournalRecord);
+    for (const record of records) if ("map" in record) replay.apply(record);
   }
   return replay.maps.get("jobs") as Map<string, JobRecord> ?? new Map();
 }

@@ -174,7 +174,7 @@ class Simulation {
     if (checker.severity !== "none" && random.oneIn(2)) cluster.etcd.flakyUntilMs = endMs;
     await world.sleep(random.below(600));
     while (this.#faults.length > 0 && world.nowMs < endMs) {
-      const { name, inject, isSurvivable } = random.pick(this.#faults);
+      const { name, inject, isSurvivable, isExclusive } = random.pick(this.#faults);
       // Faults do the most harm in the middle of a request.
       const op = random.pick(["acquire", "release", "convert", "convert", "cancel", "set", "renew"]);
       const target = await cluster.network.nextFrame(`"op":"${op}"`, 400);
@@ -188,8 +188,10 @@ class Simulation {
       const ms = random.below(random.pick([100, 1_500, msMax]));
       const untilMs = world.nowMs + ms;
       world.log(`FAULT ${name} (${server.name}, ${application.process.name}, ${ms} ms)`);
-      checker.faultsUntilMs = Math.max(checker.faultsUntilMs, untilMs);
-      inject({ cluster, server, application, random, untilMs });
+      const quietSinceMs = checker.faultsUntilMs;
+      checker.faultsUntilMs = Math.max(quietSinceMs, untilMs);
+      const injected = inject({ cluster, server, application, random, untilMs, quietSinceMs });
+      if (isExclusive) await injected;
       await world.sleep(
         isMild ? checker.faultsUntilMs - world.nowMs + 1_000 : random.below(random.pick([300, 1_500])),
         world.root,

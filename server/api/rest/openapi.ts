@@ -502,6 +502,7 @@ const RESPONSE_TYPES: Schemas = {
   "text|null": { type: ["string", "null"] },
   guarantee: { enum: ["local", "nfs", "quorum"] },
   runState: { enum: ["running", "succeeded", "failed", "interrupted", "timed-out", "died"] },
+  recoveryCause: { enum: ["power", "repair", "restore", "rollback", "quorum"] },
   healthState: { enum: ["healthy", "degraded"] },
   serverRole: { enum: ["active", "standby", "down"] },
   etcdRole: { enum: ["leader", "follower", "voter", "learner", "down"] },

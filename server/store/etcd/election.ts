@@ -8,11 +8,14 @@ import type { Clock } from "../../runtime/clock.ts";
 import type { Limits } from "../../runtime/limits.ts";
 import { type Log, Throttle, throttledLog } from "../../runtime/log.ts";
 import type { ActiveState, Candidate, Election, RecoverOptions, Term } from "../election.ts";
-import { JournalDamagedError } from "../journal/codec.ts";
+import { JournalError } from "../journal/format.ts";
 import type { Replay } from "../journal/replay.ts";
+import { requestRecovery } from "../recovery.ts";
 import type { Persistence } from "../store.ts";
+import { floorAfterLoss } from "../token_floor.ts";
 import { EtcdFault, UNREACHABLE_ADVICE } from "./calls.ts";
 import { EtcdJournal, type EtcdJournalOptions, HEARTBEAT_MS } from "./journal.ts";
+import { type Head, isRolledBack } from "./keys.ts";
 import { type ClusterState, type StoredHead, Terms } from "./terms.ts";
 
 /** A poll that takes longer may have spanned an etcd election, during which no daemon could write. */
@@ -30,7 +33,7 @@ export interface EtcdElectionOptions
   readonly limits: Pick<Limits, "etcdCallMs" | "clusterValidityMs">;
 }
 
-/** Elects through the head key in etcd. {@link poll} rejects with a KeyLayoutError. */
+/** Elects through the head key in etcd. {@link poll} rejects with an EarlierFormatError. */
 export class EtcdElection implements Election {
   readonly guarantee = "quorum";
   readonly eagerPollMs = 50;
@@ -42,6 +45,8 @@ export class EtcdElection implements Election {
   #timeoutMs = SLOW_POLL_MS;
   /** The last head, and since when it is known to have been unchanged while etcd was working. */
   #lastHead: { readonly revision: number | undefined; readonly sinceMs: number } | undefined;
+  /** The source of the latest head that this daemon has read or written. */
+  #latest: { readonly head: Head } | undefined;
   /** The damage that the last poll has found, so that it is logged only once. */
   #damage: string | undefined;
   /** Until etcd has responded once, a failure is probably a wrong option. */
@@ -61,9 +66,9 @@ export class EtcdElection implements Election {
       this.#lastHead = undefined;
       const { limits } = this.#options;
       const options = { ...this.#options, log: this.#throttledLog, won, availableMs: limits.etcdCallMs };
-      return new EtcdTerm(options, limits.clusterValidityMs);
+      return this.#latest = new EtcdTerm(options, limits.clusterValidityMs);
     } catch (error) {
-      if (!(error instanceof EtcdFault || error instanceof JournalDamagedError)) throw error;
+      if (!(error instanceof EtcdFault || error instanceof JournalError)) throw error;
       this.#lastHead = undefined;
       this.#timeoutMs = Math.min(1.25 * this.#timeoutMs, this.#options.limits.etcdCallMs);
       if (!this.resources.disposed) candidate.onOutage(this.#report(error));
@@ -86,6 +91,13 @@ export class EtcdElection implements Election {
       this.#damage = undefined;
       // An earlier takeover with an unknown outcome has succeeded.
       if (stored?.head.term === candidate.daemon.term) return stored;
+      const lost = this.#latest?.head;
+      if (lost && isRolledBack(stored?.head, lost)) {
+        const won = await this.#takeOverAfterRollback(state, lost, candidate);
+        if (won) return won;
+        continue;
+      }
+      this.#latest = stored;
       const activeState = candidate.follow(stored?.head.isReleased ? undefined : active);
       const isSlow = clock.now() - sentMs > SLOW_POLL_MS;
       if (!this.#lastHead || this.#lastHead.revision !== stored?.revision || isSlow) {
@@ -97,6 +109,18 @@ export class EtcdElection implements Election {
       const won = await this.#terms.takeOver(state, candidate.daemon, clock.wallMs());
       if (won) return won;
     }
+  }
+
+  /** Deposes any daemon that serves the older state. Even a draining daemon does, or nobody might know. */
+  #takeOverAfterRollback(
+    state: ClusterState,
+    lost: Head,
+    { daemon }: Candidate,
+  ): Promise<StoredHead | undefined> {
+    const wallMs = this.#options.clock.wallMs();
+    const tokenFloor = Math.max(state.tokenFloor, floorAfterLoss(lost.token, wallMs, wallMs));
+    const loss = { cause: "rollback", sequence: lost.sequence } as const;
+    return this.#terms.takeOver({ ...state, tokenFloor, loss }, daemon, wallMs);
   }
 
   /** Returns how long the head must be unchanged before the active daemon is replaced. */
@@ -112,10 +136,10 @@ export class EtcdElection implements Election {
   }
 
   /** Logs a failed poll, and describes it to clients, who must not learn etcd's addresses. */
-  #report(error: EtcdFault | JournalDamagedError): string {
-    if (error instanceof JournalDamagedError) {
+  #report(error: EtcdFault | JournalError): string {
+    if (error instanceof JournalError) {
       const finding = error.message;
-      if (this.#damage !== finding) this.#options.log.error("store.journal_damaged", { finding });
+      if (this.#damage !== finding) this.#options.log.error(error.event, { finding });
       return this.#damage = finding;
     }
     this.#damage = undefined;
@@ -137,12 +161,14 @@ class EtcdTerm extends EtcdJournal implements Term {
   }
 
   async recover({ pause }: RecoverOptions): Promise<Persistence> {
-    const { keys } = this.#options;
+    const { keys, won: { head: { loss: cause, token: tokenFloor } } } = this.#options;
     const outage = () => this.outage;
+    const recovered = await this.#replay(pause);
+    if (cause) this.appendRecovery(requestRecovery(recovered, { cause, tokenFloor }));
     return {
       guarantee: "quorum",
       journal: this,
-      recovered: await this.#replay(pause),
+      recovered,
       damaged: (fault) => keys.damaged(fault),
       epochMs: this.epochMs,
       validForMs: this.#validForMs,

@@ -71,9 +71,8 @@ export class GrpcCalls implements EtcdCalls {
       failure: otherwise.map(operationInit),
     };
     return this.#call(async (channel, options) => {
-      const since = this.#identity.revision;
       const { header, succeeded, responses } = await channel.call(KV.method.txn, request, options);
-      this.#identity.check(header, since);
+      this.#identity.check(header);
       return { succeeded, found: responses.map(foundBy), revision: Number(header?.revision ?? 0n) };
     }, timeoutMs);
   }
@@ -81,9 +80,8 @@ export class GrpcCalls implements EtcdCalls {
   list({ key, end, revision = 0, limit }: PageQuery): Promise<Page> {
     const range = { ...rangeInit({ key, end }), revision: BigInt(revision), limit: BigInt(limit) };
     return this.#callAnyMember(async (channel, options) => {
-      const since = this.#identity.revision;
       const { header, kvs, more } = await channel.call(KV.method.range, range, options);
-      this.#identity.check(header, since);
+      this.#identity.check(header);
       return { entries: kvs.map(entryOf), revision: Number(header?.revision ?? 0n), more };
     });
   }
@@ -332,14 +330,11 @@ class Endpoints {
 }
 
 /**
- * Detects that the cluster was restored from a snapshot or recreated at the same addresses. Such a cluster
- * has lost current locks, and would grant them again. The signs are a different
- * cluster id, or a linearizable response with a lower revision than before. A cluster that kept its id and
- * has already passed the old revision goes undetected.
+ * Detects endpoints that lead to another etcd cluster than before. That may be a restored one, or a second
+ * one that is still in use, so only an operator can decide. The election detects a rollback of the same
+ * cluster.
  */
 export class ClusterIdentity {
-  /** The newest known revision. */
-  revision = 0;
   readonly #onReplaced: (fault: EtcdFault) => void;
   #id: bigint | undefined;
   #fault: EtcdFault | undefined;
@@ -351,24 +346,16 @@ export class ClusterIdentity {
 
   /**
    * Checks a response header. Throws an EtcdFault if the cluster was replaced, and on every call after that.
-   * For a linearizable response, `since` is the latest revision known before the request was sent.
    */
-  check(header?: Pick<ResponseHeader, "clusterId" | "revision">, since = 0): void {
+  check(header?: Pick<ResponseHeader, "clusterId">): void {
     if (this.#fault) throw this.#fault;
     // A proxy may send no header.
     if (!header || header.clusterId === 0n) return;
-    const revision = Number(header.revision);
     const id = this.#id ??= header.clusterId;
-    let change: string | undefined;
-    if (header.clusterId !== id) {
-      change = `id changed from ${id.toString(16)} to ${header.clusterId.toString(16)}`;
-    } else if (revision < since) {
-      change = `revision went back from ${since} to ${revision}`;
-    }
-    this.revision = Math.max(this.revision, revision);
-    if (change === undefined) return;
-    const message = `the etcd cluster was replaced or restored from a snapshot: its ${change}. ` +
-      "It may lack locks that are still held. Restart the daemons once their holders have stopped";
+    if (header.clusterId === id) return;
+    const message = "the etcd cluster was replaced or restored from a snapshot: its id changed from " +
+      `${id.toString(16)} to ${header.clusterId.toString(16)}. It may lack locks that are still held. ` +
+      'Run "distrilock repair --rolled-back", and then restart the servers';
     this.#fault = new EtcdFault(message, { ambiguous: false, reason: "failed" });
     this.#onReplaced(this.#fault);
     throw this.#fault;

@@ -73,6 +73,7 @@ export class EtcdJournal implements JournalSink {
   #lines: Buffer[] = [];
   #isBatchRequested = false;
   #isReleasing = false;
+  #hasRecovery = false;
   /** Ends the current pause of the loop. */
   #resume: (() => void) | undefined;
   /** Whether the loop is waiting for work. {@link wake} must not shorten a pause between retries. */
@@ -104,6 +105,17 @@ export class EtcdJournal implements JournalSink {
     assert(!this.#host, "a term has one lock table");
     this.#host = host;
     this.wake();
+  }
+
+  /** The last head that is known to have been written. */
+  get head(): Head {
+    return this.#head;
+  }
+
+  /** Appends the request for the recovery that the head calls for. One batch replaces the mark by it. */
+  appendRecovery(records: readonly JournalRecord[]): void {
+    this.#hasRecovery = true;
+    this.append(records);
   }
 
   /** Whether etcd has recently confirmed that this daemon is active. */
@@ -252,6 +264,7 @@ export class EtcdJournal implements JournalSink {
       token: this.#token,
       atMs,
       isRestoring: this.#host ? undefined : true,
+      loss: this.#hasRecovery ? undefined : this.#head.loss,
     };
     if (this.#snapshot) {
       const first = this.#snapshot.first ??= this.#head.end;

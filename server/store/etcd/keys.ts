@@ -15,7 +15,9 @@
  */
 import { Buffer } from "node:buffer";
 import { deflateRawSync, inflateRawSync } from "node:zlib";
-import { decodeLines, encodeLine, JournalDamagedError } from "../journal/codec.ts";
+import type { RecoveryCause } from "../../../client/protocol/messages.ts";
+import { decodeLines, encodeLine } from "../journal/codec.ts";
+import { type Format, JournalDamagedError } from "../journal/format.ts";
 
 /** A position after every chunk. */
 export const POSITION_MAX = Number.MAX_SAFE_INTEGER;
@@ -28,11 +30,13 @@ const COMPRESSED = 0xff;
 export const KEY_WEIGHT = 512;
 
 /** The state of the journal. No two writes produce the same head. */
-export interface Head {
+export interface Head extends Format {
   /** A random id for the time that one daemon is active. */
   readonly term: string;
-  /** Counts the writes. */
+  /** Rises with every write. */
   readonly sequence: number;
+  /** The sequence of the term's first write. */
+  readonly firstSequence: number;
   /** The committed chunks have the positions from `first` to just before `end`. */
   readonly first: number;
   readonly end: number;
@@ -44,8 +48,18 @@ export interface Head {
   readonly atMs: number;
   /** Whether the daemon is still restoring the journal, during which it can stall for longer than usual. */
   readonly isRestoring?: true | undefined;
+  /** Set after a loss, until the journal has the request for a recovery. */
+  readonly loss?: RecoveryCause | undefined;
   /** Whether the daemon has handed over, so that a standby need not wait. */
   readonly isReleased?: true;
+}
+
+/** Whether `head` cannot descend from `earlier`, so that etcd must have lost acknowledged writes. */
+export function isRolledBack(head: Head | undefined, earlier: Head): boolean {
+  if (!head || head.token < earlier.token) return true;
+  return head.term === earlier.term
+    ? head.sequence < earlier.sequence
+    : head.firstSequence <= earlier.sequence;
 }
 
 /** The names of a cluster's keys under one prefix. */
@@ -68,6 +82,11 @@ export class Keys {
   /** The inverse of {@link chunk}. */
   positionOf(chunkKey: string): number {
     return Number(chunkKey.slice(chunkKey.lastIndexOf("/") + 1));
+  }
+
+  /** Names the keys in an error message. */
+  get description(): string {
+    return `the etcd keys under "${this.prefix}"`;
   }
 
   damaged(fault: string): JournalDamagedError {

@@ -4,13 +4,15 @@
  * @module
  */
 import { Buffer } from "node:buffer";
+import type { RecoveryCause } from "../../../client/protocol/messages.ts";
 import type { Clock } from "../../runtime/clock.ts";
 import { SILENT_LOG } from "../../runtime/log.ts";
-import { randomString } from "../../runtime/random_string.ts";
-import { TERM_BYTES } from "../election.ts";
-import { decodeLines, JournalDamagedError } from "../journal/codec.ts";
-import type { JournalRecord } from "../journal/records.ts";
+import { repairingDaemon } from "../election.ts";
+import { decodeLines } from "../journal/codec.ts";
+import { FORMAT, JournalDamagedError } from "../journal/format.ts";
 import { Replay } from "../journal/replay.ts";
+import { type Repaired, type RepairOptions, requestRepair } from "../repair.ts";
+import { floorAfterLoss } from "../token_floor.ts";
 import { type Entry, type EtcdCalls, EtcdFault, get, put } from "./calls.ts";
 import { type StoredHead, Terms } from "./terms.ts";
 import { EtcdJournal } from "./journal.ts";
@@ -27,21 +29,23 @@ import {
 const REPAIR_TIMEOUT_MS = 10_000;
 
 /**
- * Replaces a damaged journal by a snapshot of its intact lines, in a term of its own, and makes the tokens of
- * all later terms exceed `tokensAbove`. Resolves to the number of locks and waiters that it has kept, or to
- * undefined if the journal is not damaged. Rejects with an EtcdFault.
+ * Replaces a damaged journal by a snapshot of its intact lines, in a term of its own, and requests a
+ * recovery. Resolves to undefined if that is not needed. Rejects with an EtcdFault, or if the format is not
+ * ours.
  */
 export async function repairEtcd(
   calls: EtcdCalls,
   keys: Keys,
   clock: Clock,
-  tokensAbove?: number,
-): Promise<number | undefined> {
+  { cause, tokensAbove }: RepairOptions = {},
+): Promise<Repaired | undefined> {
   const repair = new Repair(calls, keys, clock);
-  const isNeeded = await repair.isNeeded();
+  const isNeeded = await repair.isNeeded() || cause !== undefined;
+  if (!isNeeded && tokensAbove === undefined) return undefined;
+  if (isNeeded) await repair.checkRecords();
   // The floor comes first, because a daemon takes over as soon as the journal is repaired.
-  if (isNeeded || tokensAbove !== undefined) await repair.raiseFloor(tokensAbove ?? 0);
-  return isNeeded ? await repair.run() : undefined;
+  const floor = await repair.raiseFloor(tokensAbove ?? 0);
+  return isNeeded ? await repair.run(cause, floor) : undefined;
 }
 
 /** Whether the next daemon would refuse the journal. Rejects with an EtcdFault. */
@@ -74,36 +78,53 @@ class Repair {
     }
   }
 
-  /** Also replaces a damaged floor. */
-  async raiseFloor(token: number): Promise<void> {
+  /** Rejects with a NewerFormatError if the damage hides records that this version would drop. */
+  async checkRecords(): Promise<void> {
+    replayIntactLines(await this.#readChunks(undefined));
+  }
+
+  /** Resolves to the new floor. Also replaces a damaged one. */
+  async raiseFloor(token: number): Promise<number> {
     const key = this.#keys.floor;
     const bytes = await this.#read(key);
     const floor = { token: Math.max(token, (bytes && decodeValue<{ token: number }>(bytes)?.token) ?? 0) };
     await this.#calls.transact({ when: [], then: [put(key, encodeValue(floor))], otherwise: [] });
+    return floor.token;
   }
 
-  async run(): Promise<number> {
+  async run(cause: RepairOptions["cause"], floor: number): Promise<Repaired> {
     const [calls, keys, clock] = [this.#calls, this.#keys, this.#clock];
-    const won = await this.#takeOver();
+    const { won, token } = await this.#takeOver(cause ?? "repair", floor);
     // Read only now, because an active daemon that has not noticed the damage commits until it is fenced.
     const replay = replayIntactLines(await this.#readChunks(won.head));
+    const repaired = requestRepair(replay, {
+      cause,
+      token,
+      tokensAbove: won.head.token,
+      wallMs: clock.wallMs(),
+    });
     const times = { stepDownMs: REPAIR_TIMEOUT_MS, availableMs: REPAIR_TIMEOUT_MS };
     const journal = new EtcdJournal({ calls, keys, clock, log: SILENT_LOG, won, ...times });
-    journal.beginCompaction([...replay.records()]);
+    journal.raiseTokens(repaired.tokenFloor);
+    journal.beginCompaction([]);
+    journal.appendRecovery([...replay.records()]);
     journal.finishCompaction();
-    if (await journal.release() === "released") return [...replay.requests()].length;
+    if (await journal.release() === "released") return repaired;
     throw new EtcdFault("the repair was interrupted, so run it again", { ambiguous: true, reason: "failed" });
   }
 
-  async #takeOver(): Promise<StoredHead> {
-    const active = { term: randomString(TERM_BYTES), name: "distrilock repair", host: "", port: 0, key: "" };
+  /** The new head is marked, so that a daemon recovers even if the repair is interrupted. */
+  async #takeOver(cause: RecoveryCause, floor: number): Promise<{ won: StoredHead; token: number }> {
+    const active = repairingDaemon();
     // This may take several attempts, because a daemon that has found the damage keeps writing heartbeats.
     for (;;) {
       const bytes = await this.#read(this.#keys.head);
       const head = (bytes && decodeValue<Head>(bytes)) ?? await this.#reconstructHead();
-      const state = { stored: { head, bytes }, tokenFloor: 0 };
-      const won = await this.#terms.takeOver(state, active, this.#clock.wallMs());
-      if (won) return won;
+      const [token, wallMs] = [Math.max(head.token, floor), this.#clock.wallMs()];
+      const tokenFloor = floorAfterLoss(token, wallMs, wallMs);
+      const basis = { stored: { head, bytes }, tokenFloor, loss: { cause, sequence: head.sequence } };
+      const won = await this.#terms.takeOver(basis, active, wallMs);
+      if (won) return { won, token };
     }
   }
 
@@ -111,20 +132,19 @@ class Repair {
   async #reconstructHead(): Promise<Head> {
     const chunks = await this.#readChunks(undefined);
     const replay = replayIntactLines(chunks);
-    let [token, atMs] = [0, 0];
-    for (const { saved: { entries, sinceMs } } of replay.requests()) {
-      token = Math.max(token, ...entries.map((entry) => entry.token));
-      atMs = Math.max(atMs, sinceMs);
-    }
+    let atMs = 0;
+    for (const { saved: { sinceMs } } of replay.requests()) atMs = Math.max(atMs, sinceMs);
     const last = chunks.at(-1);
     const end = last ? this.#keys.positionOf(last.key) + weightOf(decodeChunk(last.value)) : 0;
     return {
+      ...FORMAT,
       term: "",
       sequence: 0,
+      firstSequence: 0,
       first: 0,
       end,
       snapshotWeight: 0,
-      token,
+      token: replay.highestToken,
       atMs: atMs || this.#clock.wallMs(),
     };
   }
@@ -142,11 +162,10 @@ class Repair {
 }
 
 function replayIntactLines(chunks: readonly Entry[]): Replay {
-  const replay = new Replay();
+  const replay = new Replay({ isSalvage: true });
   const bytes = Buffer.concat(chunks.map(({ value }) => decodeChunk(value)));
   for (const { records = [] } of decodeLines(bytes)) {
-    for (const record of records) replay.apply(record as JournalRecord);
+    for (const record of records) replay.apply(record);
   }
-  replay.reconcile();
   return replay;
 }

@@ -5,9 +5,10 @@
  * @module
  */
 import { Buffer } from "node:buffer";
+import type { RecoveryCause } from "../../../client/protocol/messages.ts";
 import type { ActiveDaemon } from "../election.ts";
 import { decodeLines } from "../journal/codec.ts";
-import type { JournalRecord } from "../journal/records.ts";
+import { checkFormat, EarlierFormatError, FORMAT } from "../journal/format.ts";
 import { Replay } from "../journal/replay.ts";
 import { tokenFloorAt } from "../token_floor.ts";
 import { type Entry, type EtcdCalls, get, put } from "./calls.ts";
@@ -24,13 +25,13 @@ import {
 
 /** The positions that one read covers, so that it stays well within the timeout of a call. */
 const PAGE_WEIGHT = 2 ** 20;
+/**
+ * How far the sequence jumps after a loss. Other daemons may have seen a little more of the lost writes, and
+ * need not recover again.
+ */
+const LOSS_SEQUENCE_STEP = 2 ** 32;
 /** The folders of the key layout in which every lock had its own keys. */
 const OLD_FOLDERS = ["b", "c", "h", "j", "n", "s", "v", "w"];
-
-/** etcd contains data that this version cannot use. */
-export class KeyLayoutError extends Error {
-  override readonly name = "KeyLayoutError";
-}
 
 /** A head as it is stored. */
 export interface StoredHead {
@@ -49,9 +50,18 @@ export interface ClusterState {
   readonly revision: number;
 }
 
+/** What a takeover starts from. */
+export interface TakeoverBasis {
+  /** A repair may have reconstructed the head, and then passes the damaged bytes. */
+  readonly stored: { readonly head: Head; readonly bytes: Uint8Array | undefined } | undefined;
+  readonly tokenFloor: number;
+  /** Set if acknowledged writes are missing. `sequence` is the highest that is known to have been written. */
+  readonly loss?: { readonly cause: RecoveryCause; readonly sequence: number } | undefined;
+}
+
 /**
- * Reads and takes over the journal under one key prefix. Methods reject with an EtcdFault or a
- * JournalDamagedError.
+ * Reads and takes over the journal under one key prefix. Methods reject with an EtcdFault, a JournalError or
+ * an EarlierFormatError.
  */
 export class Terms {
   readonly #calls: EtcdCalls;
@@ -71,8 +81,10 @@ export class Terms {
       timeoutMs,
     );
     if (!head && active) throw keys.damaged("its head is missing");
+    const stored = head && { head: this.#decode<Head>(head), bytes: head.value, revision: head.modified };
+    if (stored) checkFormat(stored.head, keys.description);
     return {
-      stored: head && { head: this.#decode<Head>(head), bytes: head.value, revision: head.modified },
+      stored,
       active: active && this.#decode<ActiveDaemon>(active),
       tokenFloor: floor ? this.#decode<{ token: number }>(floor).token : 0,
       revision,
@@ -87,13 +99,10 @@ export class Terms {
 
   /**
    * Starts the term of `active`, unless the head has changed since `state` was read. If the outcome is
-   * unknown, the next {@link read} shows it. Also rejects with a {@link KeyLayoutError}.
+   * unknown, the next {@link read} shows it.
    */
   async takeOver(
-    { stored, tokenFloor }: {
-      stored: { head: Head; bytes: Uint8Array | undefined } | undefined;
-      tokenFloor: number;
-    },
+    { stored, tokenFloor, loss }: TakeoverBasis,
     active: ActiveDaemon,
     wallMs: number,
   ): Promise<StoredHead | undefined> {
@@ -102,9 +111,13 @@ export class Terms {
     const { sequence = 0, first = 0, end = 0, snapshotWeight = 0, token = 0, atMs = wallMs } = stored?.head ??
       {};
     const floor = Math.max(token, tokenFloor, tokenFloorAt(wallMs));
+    const firstSequence = loss ? Math.max(sequence, loss.sequence) + LOSS_SEQUENCE_STEP : sequence + 1;
     const head: Head = {
+      ...FORMAT,
       term: active.term,
-      sequence: sequence + 1,
+      sequence: firstSequence,
+      firstSequence,
+      loss: loss?.cause ?? stored?.head.loss,
       first,
       end,
       snapshotWeight,
@@ -132,11 +145,7 @@ export class Terms {
     const [hasChunks, ...old] = await Promise.all(["log", ...OLD_FOLDERS].map(hasKeys));
     // Another daemon may have started the journal since the last read.
     if (hasChunks && !(await this.read()).stored) throw this.#keys.damaged("its head is missing");
-    if (!old.includes(true)) return;
-    throw new KeyLayoutError(
-      `Cannot use the etcd keys under "${prefix}": an earlier version of distrilock wrote them in another ` +
-        `layout. Stop its servers and run "etcdctl del --prefix ${prefix}", or choose another --etcd-prefix.`,
-    );
+    if (old.includes(true)) throw new EarlierFormatError(this.#keys.description);
   }
 
   /**
@@ -159,7 +168,7 @@ export class Terms {
       const bytes = rest = Buffer.concat(chunks);
       for (const { records, end } of decodeLines(bytes)) {
         if (!records) throw keys.damaged(`bad checksum before position ${next}`);
-        for (const record of records) replay.apply(record as JournalRecord);
+        for (const record of records) replay.apply(record);
         rest = bytes.subarray(end);
       }
     }

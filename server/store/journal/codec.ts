@@ -1,9 +1,10 @@
 /**
  * The journal's format, on every store. A line is a CRC-32 in hexadecimal, a space, and a JSON array of
- * records. A line is recovered completely or not at all.
+ * records. A line is recovered completely or not at all. In a file, the array begins with the line's offset,
+ * which reveals a missing line.
  *
  * ```text
- * 1c9f0a52 [["SESSION",7,{"names":["a"],"mode":"EX","waitMs":0},4711,52,1780272000000],["SESSION",6]]
+ * 1c9f0a52 [9035,["SESSION",7,{"names":["a"],"mode":"EX","waitMs":0},4711,52,1780272000000],["SESSION",6]]
  * ```
  *
  * @module
@@ -16,22 +17,6 @@ const CHECKSUM_BYTES = 8;
 const NEWLINE = 0x0a;
 /** Bounds the lines of a snapshot, so that one damaged byte does not cost all of it. */
 const RECORDS_PER_LINE = 32;
-
-/**
- * Stored state fails its checksum, is incomplete or contradicts itself, so it may lack locks that are still
- * held.
- */
-export class JournalDamagedError extends Error {
-  override readonly name = "JournalDamagedError";
-
-  /** `where` names the file or the etcd keys. */
-  constructor(where: string, fault: string) {
-    super(
-      `The journal ${where} is damaged: ${fault}. No locks are granted, because some may be missing from ` +
-        'it. Run "distrilock repair" with the options of this server.',
-    );
-  }
-}
 
 /** A request as it is stored. Trailing defaults are omitted, and a token stands for the one usual entry. */
 type PackedRequest = [
@@ -46,16 +31,25 @@ type PackedRequest = [
   version?: number,
 ];
 
+const PACKED_LENGTHS = [6, 8, 9];
+
 /** Encodes records as one line. Besides entries and rows, a store may write header objects of its own. */
-export function encodeLine(records: readonly object[]): Buffer<ArrayBuffer> {
-  const body = ` ${JSON.stringify(records.map(pack))}`;
+export function encodeLine(records: readonly object[], offset?: number): Buffer<ArrayBuffer> {
+  const items: unknown[] = offset === undefined ? [] : [offset];
+  for (const record of records) items.push(pack(record));
+  const body = ` ${JSON.stringify(items)}`;
   return Buffer.from(`${checksumOf(body)}${body}\n`);
 }
 
-/** Encodes any number of records, for callers that do not need them to be recovered atomically. */
-export function* encodeLines(records: readonly object[]): Generator<Buffer<ArrayBuffer>> {
+/**
+ * Encodes any number of records, for callers that do not need them to be recovered atomically. `offset` is
+ * that of the first line.
+ */
+export function* encodeLines(records: readonly object[], offset?: number): Generator<Buffer<ArrayBuffer>> {
   for (let start = 0; start < records.length; start += RECORDS_PER_LINE) {
-    yield encodeLine(records.slice(start, start + RECORDS_PER_LINE));
+    const line = encodeLine(records.slice(start, start + RECORDS_PER_LINE), offset);
+    if (offset !== undefined) offset += line.length;
+    yield line;
   }
 }
 
@@ -63,6 +57,8 @@ export function* encodeLines(records: readonly object[]): Generator<Buffer<Array
 export interface Line {
   /** Undefined if the line is damaged. */
   readonly records: readonly object[] | undefined;
+  /** The offset in its file at which the line was written, if it says so. */
+  readonly offset?: number;
   /** The offset after the line. */
   readonly end: number;
 }
@@ -84,19 +80,21 @@ export function* decodeLines(bytes: Uint8Array): Generator<Line> {
   for (;;) {
     const newline = buffer.indexOf(NEWLINE, start);
     if (newline < 0) break;
-    yield { records: decode(buffer.subarray(start, newline)), end: newline + 1 };
+    yield { records: undefined, ...decode(buffer.subarray(start, newline)), end: newline + 1 };
     start = newline + 1;
   }
   // A write cannot be interrupted after its last byte, so here the newline itself has been overwritten.
   if (decode(buffer.subarray(start, -1))) yield { records: undefined, end: buffer.length };
 }
 
-function decode(line: Buffer): object[] | undefined {
+function decode(line: Buffer): Omit<Line, "end"> | undefined {
   if (line.length <= CHECKSUM_BYTES) return undefined;
   if (line.toString("latin1", 0, CHECKSUM_BYTES) !== checksumOf(line.subarray(CHECKSUM_BYTES))) {
     return undefined;
   }
-  return JSON.parse(line.toString("utf8", CHECKSUM_BYTES)).map(unpack);
+  const items = JSON.parse(line.toString("utf8", CHECKSUM_BYTES));
+  if (typeof items[0] !== "number") return { records: items.map(unpack) };
+  return { offset: items[0], records: items.slice(1).map(unpack) };
 }
 
 /** `body` is the rest of the line after the checksum, without its newline. */
@@ -123,8 +121,9 @@ function pack(record: object): object {
   return packed;
 }
 
+/** Returns a record of any other shape unchanged, for `checkRecord` to refuse. */
 function unpack(record: object): object {
-  if (!Array.isArray(record) || record.length <= 3) return record;
+  if (!Array.isArray(record) || !PACKED_LENGTHS.includes(record.length) || !record[2]?.names) return record;
   const [session, lock, command, packed, arrival, sinceMs, endsMs = null, ttlMs = null, version] =
     record as PackedRequest;
   const entries = typeof packed === "number"

@@ -49,10 +49,24 @@ export type Entry = readonly [session: string, lock: number | null, value?: Save
 /** Other state that must survive its daemon, such as a value or a job. Without a value, it is a deletion. */
 export interface Row {
   /** The name of the map that has the row. See `Store.map`. */
-  readonly map: string;
+  readonly map: MapName;
   readonly key: string;
   readonly value?: unknown;
 }
+
+/** The maps that a journal can have. Adding one changes the format (`format.ts`). */
+export const MAP_NAMES = [
+  "doubledutch",
+  "health",
+  "idempotency",
+  "job-notes",
+  "jobs",
+  "recovery",
+  "secrets",
+  "terms",
+  "values",
+] as const;
+export type MapName = typeof MAP_NAMES[number];
 
 /** The map of the names' values. */
 export const VALUES_MAP = "values";

@@ -6,13 +6,14 @@
 import { CONFLICTS, MODE_BIT } from "../../../client/protocol/modes.ts";
 import { assert } from "../../runtime/assert.ts";
 import { getOrCreate } from "../../runtime/portable.ts";
+import { checkRecord } from "./format.ts";
 import {
   isEntry,
   type JournalRecord,
+  type MapName,
   type SavedLock,
   type SavedRequest,
   type SavedSession,
-  VALUES_MAP,
 } from "./records.ts";
 
 /** A session in a journal. */
@@ -27,10 +28,23 @@ export interface ReplayedSession {
 export class Replay {
   readonly sessions = new Map<string, ReplayedSession>();
   /** The rows of each map, by key. */
-  readonly maps = new Map<string, Map<string, unknown>>();
+  readonly maps = new Map<MapName, Map<string, unknown>>();
+  /** The highest token in any record, including those of locks that have ended. */
+  highestToken = 0;
+  /** In a salvage, the sessions whose own record is missing. */
+  readonly #orphans: Set<string> | undefined;
 
-  /** Applies one record. A record without a value is a deletion. Requests of unknown sessions are ignored. */
-  apply(record: JournalRecord): void {
+  /** A _salvage_ reads a journal that lacks some records. */
+  constructor({ isSalvage = false } = {}) {
+    this.#orphans = isSalvage ? new Set() : undefined;
+  }
+
+  /**
+   * Applies one record. A record without a value is a deletion. Requests of unknown sessions are ignored.
+   * Throws a NewerFormatError.
+   */
+  apply(record: object): void {
+    checkRecord(record);
     if (!isEntry(record)) {
       const rows = getOrCreate(this.maps, record.map, () => new Map());
       if (record.value === undefined) rows.delete(record.key);
@@ -39,15 +53,26 @@ export class Replay {
     }
     const [id, lock, value] = record;
     const session = this.sessions.get(id);
-    if (lock === null) {
-      if (!value) this.sessions.delete(id);
-      else if (session) session.saved = value as SavedSession;
-      else this.sessions.set(id, { saved: value as SavedSession, requests: new Map(), highestId: 0 });
-    } else if (session) {
-      session.highestId = Math.max(session.highestId, lock);
-      if (value) session.requests.set(lock, value as SavedRequest);
-      else session.requests.delete(lock);
+    if (lock !== null) return this.#applyRequest(id, lock, value as SavedRequest | undefined);
+    this.#orphans?.delete(id);
+    if (!value) this.sessions.delete(id);
+    else if (session) session.saved = value as SavedSession;
+    else this.sessions.set(id, { saved: value as SavedSession, requests: new Map(), highestId: 0 });
+  }
+
+  #applyRequest(id: string, lock: number, request: SavedRequest | undefined): void {
+    for (const { token } of request?.entries ?? []) this.highestToken = Math.max(this.highestToken, token);
+    if (this.#orphans && request && (this.#orphans.has(id) || !this.sessions.has(id))) {
+      // A lock with a TTL may be a long lease, and is kept as one. The recovery pause covers the others.
+      if (request.ttlMs === null) return;
+      this.apply([id, null, { graceMs: request.ttlMs, isConnectionless: true, sinceMs: request.sinceMs }]);
+      this.#orphans.add(id);
     }
+    const session = this.sessions.get(id);
+    if (!session) return;
+    session.highestId = Math.max(session.highestId, lock);
+    if (request) session.requests.set(lock, request);
+    else session.requests.delete(lock);
   }
 
   /** Yields every lock and wait. */
@@ -73,12 +98,9 @@ export class Replay {
   }
 
   /**
-   * Makes the state usable after records were lost. Any value may be outdated, so all are marked invalid. If
-   * two locks conflict, a lost record had ended the older one.
+   * Makes the state usable after records were lost. If two locks conflict, a lost record had ended the older.
    */
   reconcile(): void {
-    const values = this.maps.get(VALUES_MAP) ?? new Map();
-    for (const [name, value] of values) values.set(name, { ...value, isReleased: false });
     for (const { id, lock } of this.#superseded()) this.apply([id, lock]);
     assert(!this.hasConflict, "a reconciled journal can be restored");
   }

@@ -22,6 +22,7 @@ import {
   type Entry,
   type JournalRecord,
   type JournalSink,
+  type MapName,
   type SavedRequest,
   type SavedSession,
   VALUES_MAP,
@@ -45,7 +46,7 @@ export interface JournalWriterOptions {
   /** Lists all locks and waits of the daemon. */
   readonly requests: () => Iterable<LockRequest>;
   /** The rows that the journal already contains. */
-  readonly maps?: Map<string, Map<string, unknown>>;
+  readonly maps?: Map<MapName, Map<string, unknown>>;
   /** See `Persistence.validForMs`. With it, locks without a grace period are recorded too. */
   readonly validForMs?: number;
   /** See `Persistence.protect`. */
@@ -104,7 +105,7 @@ type State =
 export class JournalWriter implements TableJournal {
   readonly #options: JournalWriterOptions;
   readonly #sessions = new Map<SessionId, OwnSession>();
-  readonly #maps = new Map<string, JournaledMap<unknown>>();
+  readonly #maps = new Map<MapName, JournaledMap<unknown>>();
   #changed: LockRequest[] = [];
   /** The changes to sessions and maps since the last commit. */
   #records: JournalRecord[] = [];
@@ -123,7 +124,7 @@ export class JournalWriter implements TableJournal {
   }
 
   /** Returns a map that is saved in the journal. Its values must be immutable and serializable as JSON. */
-  map<T>(map: string): Map<string, T> {
+  map<T>(map: MapName): Map<string, T> {
     const create = () => {
       const rows = this.#options.maps?.get(map) ?? [];
       return new JournaledMap(rows, (key, value) => {

@@ -16,7 +16,10 @@ Deno.test("backup keeps its file private and intact, and restore lists held lock
   const run = (...args: string[]) => runCommand(server.url, args);
   const file = `${server.directory}/locks.backup`;
   const saved = await client.request("deploy", () => run("backup", file));
-  match(saved.output, /^Saved 0 values, 0 jobs and the token floor to .*\n.*held.*\n {2}deploy\n$/);
+  match(
+    saved.output,
+    /^Saved 0 values, 0 jobs and the token floor to .*\n.*held.*\n {2}deploy\nLocks may be missing .* tokens exceed \d+\..*\n$/,
+  );
   equal(Deno.statSync(file).mode! & 0o777, 0o600);
 
   const before = Deno.readFileSync(file);

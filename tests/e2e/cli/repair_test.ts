@@ -1,6 +1,8 @@
 // A damaged journal file stops the server until an operator has run `distrilock repair`.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { Buffer } from "node:buffer";
+import { decodeLines, encodeLine } from "../../../server/store/journal/codec.ts";
+import { endPause } from "../../support/daemon/backup.ts";
 import { runCommand } from "../../support/daemon/command.ts";
 import { startDaemonProcess, temporaryDirectory } from "../../support/daemon/daemon.ts";
 import { RestPeer } from "../../support/daemon/rest_peer.ts";
@@ -30,9 +32,14 @@ Deno.test("[I-21] a changed byte in a local journal is reported, and can be repa
 
   match((await run("doctor")).output, /fail +journal +the journal is damaged/);
 
-  equal((await run("repair")).code, 0);
+  match((await run("repair")).output, /grants pause for 60 s.* New fencing tokens exceed \d+\./);
   deepEqual(Buffer.from(Deno.readFileSync(`${file}.damaged`)), bytes);
   await using after = await startDaemonProcess({ directory: path });
+  const status = await runCommand(after.url, ["status", "--check"]);
+  equal(status.code, 1);
+  match(status.output, /Last recovery: .* \(repair\)\. Grants resume in/);
+  match((await runCommand(after.url, ["resume-grants"])).errors, /grants locks again/);
+  equal((await runCommand(after.url, ["status", "--check"])).code, 0);
   const locked = [];
   for (const name of "abcd") {
     const { status, body } = await new RestPeer(after).request("POST /v1/locks", { body: { name } });
@@ -53,7 +60,16 @@ Deno.test("[I-21] a local journal with conflicting locks is reported, and repair
   const file = `${directory.path}/.distrilock/journal`;
   const lines = Deno.readTextFileSync(file).split(/(?<=\n)/);
   const endsOlderLock = (line: string) => new RegExp(`\\["${older.session}",(1|null)\\]`).test(line);
-  Deno.writeTextFileSync(file, lines.filter((line) => !endsOlderLock(line)).join(""));
+  // Renumber the lines, as if the writer had left those out.
+  let offset = 0;
+  const kept = decodeLines(Buffer.from(lines.filter((line) => !endsOlderLock(line)).join("")));
+  const renumbered = [...kept].map(({ records }) => {
+    const line = encodeLine(records!, offset);
+    offset += line.length;
+    return line;
+  });
+  Deno.writeFileSync(file, Buffer.concat(renumbered));
+  Deno.removeSync(`${directory.path}/.distrilock/owner`);
 
   const refused = await run("serve", "--no-lock-files", "--address=127.0.0.1:0", "--http-address=off");
   equal(refused.code, 69);
@@ -64,6 +80,7 @@ Deno.test("[I-21] a local journal with conflicting locks is reported, and repair
   await using after = await startDaemonProcess({ directory: directory.path, flags: ["--no-lock-files"] });
   const { body: { held } } = await new RestPeer(after).request("GET /v1/who?name=a");
   deepEqual(held.map(({ token }: { token: number }) => token), [newer.token]);
+  await endPause(after.url);
   ok((await new RestPeer(after).acquire({ name: "b" })).token > 2 ** 50);
 });
 

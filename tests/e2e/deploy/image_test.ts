@@ -52,6 +52,7 @@ export DISTRILOCK_CLIENT_CONFIG=/tmp/secrets/clients/admin.json
 distrilock status --connect-timeout 1m
 distrilock forget unknown || [ $? = 1 ]
 distrilock restore /tmp/backup
+distrilock resume-grants
 distrilock value cursor | grep 42
 kill $!
 wait $!

@@ -30,6 +30,12 @@ export function nextToken(client: Client): Promise<number> {
   return client.request("moved/plain", ({ token }) => token);
 }
 
+/** Ends the pause of a recovery, and fails if there is none. */
+export async function endPause(url: string): Promise<void> {
+  await using client = await connect(url);
+  ok(await client.administrator.resumeGrants(), "grants were paused");
+}
+
 /** Checks that a server has the data of {@link fillServer}, and issues tokens above `lastToken`. */
 export async function checkRestored(client: Client, jobs: readonly Job[], lastToken: number): Promise<void> {
   ok(await nextToken(client) > lastToken, "the token of a name without a value has increased");
@@ -76,7 +82,7 @@ export async function moveSingleServer(target: MoveTarget): Promise<void> {
   const lastToken = await nextToken(client);
   await source.disposeAsync();
 
-  const restored = await target.run(["restore", file]);
+  const restored = await target.run(["restore", file, "--up-to-date"]);
   equal(restored.code, 0, restored.errors ?? "restore exits with 0");
   await checkRestored(target.client, jobs, lastToken);
 }

@@ -204,7 +204,9 @@ export class FixtureDaemon {
       audit() {},
       ...ids,
     });
-    this.#restored.restore(await store.restoreAll(pause));
+    const restored = await store.restoreAll(pause);
+    store.recovery.start(() => {});
+    this.#restored.restore(restored);
     store.commit();
   }
 

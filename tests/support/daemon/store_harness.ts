@@ -6,6 +6,7 @@
 import type { Fault } from "../../../client/protocol/codes.ts";
 import { Timers } from "../../../server/runtime/deadlines.ts";
 import { SILENT_LOG } from "../../../server/runtime/log.ts";
+import { LINK } from "../../../server/store/election.ts";
 import type { EtcdCalls } from "../../../server/store/etcd/calls.ts";
 import { Terms } from "../../../server/store/etcd/terms.ts";
 import { EtcdJournal } from "../../../server/store/etcd/journal.ts";
@@ -162,7 +163,7 @@ export class EtcdHarness extends StoreHarness {
   async #takeOver(): Promise<void> {
     const [calls, keys, { clock, timers }, log] = [this.#calls, this.#keys, this, SILENT_LOG];
     const terms = new Terms(calls, keys);
-    const active = { term: crypto.randomUUID(), name: "active", host: "", port: 0, key: "" };
+    const active = { ...LINK, term: crypto.randomUUID(), name: "active", host: "", port: 0, key: "" };
     const won = (await terms.takeOver(await terms.read(), active, clock.wallMs()))!;
     const times = { stepDownMs: Infinity, availableMs: Infinity };
     const journal = this.#journal = new EtcdJournal({ calls, keys, clock, log, won, ...times });

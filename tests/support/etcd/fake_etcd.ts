@@ -103,6 +103,21 @@ export class FakeEtcd {
     return this.#range(prefix, `${prefix}\uffff`).map(({ key }) => key);
   }
 
+  /** Restores an earlier revision under a higher one, as `etcdutl snapshot restore --bump-revision` does. */
+  rollBack(revision: number): void {
+    const then: Operation[] = [...this.#versions.keys()].map((key) => {
+      const entry = this.get(key, revision);
+      return entry ? { do: "put", key, value: entry.value } : { do: "delete", key };
+    });
+    this.revision++;
+    for (const operation of then) this.#apply(operation);
+  }
+
+  /** Whether {@link compact} has discarded a revision. */
+  isCompacted(revision: number): boolean {
+    return revision < this.#compacted;
+  }
+
   /** Applies the delayed transactions. */
   deliver(): void {
     for (const transaction of this.#late.splice(0)) this.transact(transaction);

@@ -7,13 +7,14 @@ import { setImmediate } from "node:timers/promises";
 import { ERRNO } from "../../../ffi/errno.ts";
 import type { OpenMode } from "../../../ffi/file_calls.ts";
 import { SILENT_LOG } from "../../../server/runtime/log.ts";
+import { LINK } from "../../../server/store/election.ts";
 import { ClosedError, NfsFiles } from "../../../server/store/directory/nfs/files.ts";
 import { HEARTBEAT_MS, NfsJournal } from "../../../server/store/directory/nfs/journal.ts";
 import { type Inheritance, Terms } from "../../../server/store/directory/nfs/terms.ts";
 import type { JournalThreads, NfsThread } from "../../../server/store/directory/nfs/threads.ts";
 
 export const DIRECTORY = "/locks";
-const MAP = "test";
+const MAP = "jobs";
 const START_MS = 1_800_000_000_000;
 
 /** The files of the directory's terms. Each call is atomic. */
@@ -121,7 +122,7 @@ export class FakeTerm implements Disposable {
       term,
       file: (await terms.create(term))!,
       identity: {
-        daemon: { term: `${term}`, name: `daemon-${term}`, host: "", port: 0, key: "" },
+        daemon: { ...LINK, term: `${term}`, name: `daemon-${term}`, host: "", port: 0, key: "" },
         host: { hostname: "", identifier: "", bootId: "", address: "" },
       },
       clock: { now: () => this.#nowMs, wallMs: () => START_MS + this.#nowMs },

@@ -7,7 +7,8 @@ import { dirname } from "node:path";
 import { assert } from "../../../runtime/assert.ts";
 import { isSystemError } from "../../../runtime/system_error.ts";
 import { writeAllSync } from "../../../runtime/write_all.ts";
-import { decodeLines, encodeLines, JournalDamagedError } from "../../journal/codec.ts";
+import { decodeLines, encodeLine, encodeLines } from "../../journal/codec.ts";
+import { checkFormat, FORMAT, type Format, JournalDamagedError } from "../../journal/format.ts";
 
 const CHUNK_BYTES = 2 ** 20;
 /** A file is compacted once it exceeds this size and has doubled since the last compaction. */
@@ -94,11 +95,20 @@ export function parseJson<T>(text: string): T | undefined {
   }
 }
 
+/** How far a journal has got: the number of its file, which each compaction raises, and its length. */
+export type Extent = readonly [generation: number, bytes: number];
+
+/** The first line of a journal file. */
+interface Header extends Format {
+  readonly generation: number;
+}
+
 /** An append-only file of journal lines (`../journal/codec.ts`). */
 export class RecordFile<T extends object> implements Disposable {
   readonly #path: string;
   readonly #open: typeof openFile;
   #file: Deno.FsFile | undefined;
+  #generation = 0;
   #bytes = 0;
   /** The file, if its position is known to be `#bytes`, which saves a seek per append. */
   #positioned: Deno.FsFile | undefined;
@@ -106,7 +116,7 @@ export class RecordFile<T extends object> implements Disposable {
   /** Whether the directory entry may not be on disk, because the file was created or replaced. */
   #isEntryNew = true;
   /** The file that a running compaction writes. */
-  #next: { readonly file: Deno.FsFile; bytes: number } | undefined;
+  #next: { readonly file: Deno.FsFile; readonly generation: number; bytes: number } | undefined;
 
   constructor(path: string, open: typeof openFile = openFile) {
     this.#path = path;
@@ -117,26 +127,45 @@ export class RecordFile<T extends object> implements Disposable {
     return this.#file ??= this.#open(this.#path);
   }
 
+  get extent(): Extent {
+    return [this.#generation, this.#bytes];
+  }
+
   /**
-   * Yields the records, and cuts off an incomplete final line. Throws a {@link JournalDamagedError} for a
-   * damaged line, or skips it if `onDamaged` is given.
+   * Yields the records of the complete lines, and changes nothing. Throws a {@link JournalDamagedError} for a
+   * damaged or missing line, unless this is a salvage, and the errors of {@link checkFormat}.
    */
-  *recover(onDamaged?: () => void): Generator<T> {
-    assert(this.#bytes === 0 && !this.#next, "a file is recovered before it is written");
+  *read({ isSalvage = false } = {}): Generator<T> {
+    assert(this.#bytes === 0 && !this.#next, "a file is read before it is written");
     for (let length = CHUNK_BYTES;;) {
       const start: number = this.#bytes;
       const chunk = readAt(this.#current, start, length);
-      for (const { records, end } of decodeLines(chunk)) {
-        if (records) yield* records as readonly T[];
-        else if (onDamaged) onDamaged();
-        else throw new JournalDamagedError(this.#path, `bad checksum at byte ${this.#bytes}`);
+      for (const { records, offset = this.#bytes, end } of decodeLines(chunk)) {
+        if (!isSalvage && (!records || offset !== this.#bytes)) {
+          const fault = records ? "a line is missing" : "bad checksum";
+          throw new JournalDamagedError(this.#path, `${fault} at byte ${this.#bytes}`);
+        }
+        if (records && offset === 0) this.#readHeader((records[0] ?? {}) as Header);
+        else yield* (records ?? []) as readonly T[];
         this.#bytes = start + end;
       }
       if (chunk.length < length) break;
       // A single line may be longer than a chunk.
       if (this.#bytes === start) length *= 2;
     }
+  }
+
+  #readHeader(header: Header): void {
+    checkFormat(header, this.#path);
+    this.#generation = header.generation;
+  }
+
+  /** Prepares a file that has been read for appends: cuts off an incomplete line, or writes the first one. */
+  prepare(): void {
     this.#current.truncateSync(this.#bytes);
+    if (this.#bytes === 0) this.append([{ ...FORMAT, generation: this.#generation } as T]);
+    // The previous daemon may have died before a sync, and clients are about to learn of its last changes.
+    this.sync();
   }
 
   get needsCompaction(): boolean {
@@ -148,7 +177,8 @@ export class RecordFile<T extends object> implements Disposable {
   }
 
   /** Appends one line. The remains of a failed write lack a newline, and the next line overwrites them. */
-  append(line: Uint8Array): void {
+  append(records: readonly T[]): void {
+    const line = encodeLine(records, this.#bytes);
     const file = this.#current;
     if (file !== this.#positioned) file.seekSync(this.#bytes, Deno.SeekMode.Start);
     this.#positioned = undefined;
@@ -158,9 +188,10 @@ export class RecordFile<T extends object> implements Disposable {
   }
 
   /** Appends one line to the new file of the running compaction. */
-  copy(line: Uint8Array): void {
-    assert(this.#next, "a compaction is running");
-    this.#next.bytes += writeAt(this.#next.file, this.#next.bytes, line);
+  copy(records: readonly T[]): void {
+    const next = this.#next;
+    assert(next, "a compaction is running");
+    next.bytes += writeAt(next.file, next.bytes, encodeLine(records, next.bytes));
   }
 
   /** Makes the appended lines durable. */
@@ -171,25 +202,27 @@ export class RecordFile<T extends object> implements Disposable {
   }
 
   /** Starts a new file with these records. Later lines must be appended and also copied. */
-  beginCompaction(records: readonly T[]): void {
+  beginCompaction(records: readonly T[], generation = this.#generation + 1): void {
     this.abortCompaction();
     // If this compaction fails, do not retry it at every append.
     this.#bytesMax = this.#bytes + COMPACTION_BYTES_MIN;
-    const next = this.#next = { file: this.#open(`${this.#path}.new`), bytes: 0 };
+    const next = this.#next = { file: this.#open(`${this.#path}.new`), generation, bytes: 0 };
     next.file.truncateSync();
-    for (const line of encodeLines(records)) this.copy(line);
+    this.copy([{ ...FORMAT, generation } as T]);
+    for (const line of encodeLines(records, next.bytes)) next.bytes += writeAt(next.file, next.bytes, line);
   }
 
   /** Replaces the file. Until the next {@link sync}, a power failure may bring back the old one. */
   finishCompaction(): void {
     if (!this.#next) return;
-    const { file, bytes } = this.#next;
+    const { file, generation, bytes } = this.#next;
     file.syncDataSync();
     // Windows cannot rename over an open file.
     file.close();
     this.#file?.close();
     this.#next = this.#file = undefined;
     Deno.renameSync(`${this.#path}.new`, this.#path);
+    this.#generation = generation;
     this.#bytes = bytes;
     this.#bytesMax = Math.max(COMPACTION_BYTES_MIN, 2 * bytes);
     this.#isEntryNew = true;

@@ -12,8 +12,8 @@
  *   a correct journal of everything that clients were told.
  *
  * A power failure loses the lines that were not synced. Values, jobs and locks with a grace period above
- * {@link UNSYNCED_GRACE_MS_MAX} are synced. For the other locks, the first daemon after a reboot starts with
- * a _recovery pause_, in which it grants nothing until their grace periods have passed.
+ * {@link UNSYNCED_GRACE_MS_MAX} are synced. For the other locks, the first daemon after a reboot applies the
+ * recovery rule (`../../recovery.ts`). So does a daemon that finds unsynced lines missing without a reboot.
  *
  * @module
  */
@@ -24,14 +24,17 @@ import { type Clock, epochMsOf } from "../../../runtime/clock.ts";
 import type { Task, Timers } from "../../../runtime/deadlines.ts";
 import type { Log } from "../../../runtime/log.ts";
 import type { JournalHost, RecoverOptions, Term, TermEnd } from "../../election.ts";
-import { encodeLine, JournalDamagedError } from "../../journal/codec.ts";
+import { encodeLine } from "../../journal/codec.ts";
+import { JournalDamagedError } from "../../journal/format.ts";
 import type { JournalRecord, JournalSink, SavedLock } from "../../journal/records.ts";
 import type { Replay } from "../../journal/replay.ts";
+import { requestRecovery } from "../../recovery.ts";
 import type { Persistence } from "../../store.ts";
-import { openFile, parseJson, readAt, RecordFile, writeAt } from "./files.ts";
+import { openFile, RecordFile } from "./files.ts";
 import { type Boot, downtimeSince, type LocalRecord, LocalReplay, type Timestamp } from "./journal_time.ts";
 import { type OwnerFile, pathOf } from "./owner.ts";
 import { isRunning } from "./presence.ts";
+import { checkExtent, isShorter, readStatus, type Status, writeStatus } from "./status.ts";
 import { readFloor, TokenCounter } from "./token_counter.ts";
 
 /** The longest grace period of a lock that is journaled without an fsync. */
@@ -41,17 +44,8 @@ const TICK_MS = 1_000;
 const RETRY_MS = 200;
 /** The daemon gives up if this much is waiting to be written. */
 const UNWRITTEN_BYTES_MAX = 64 * 2 ** 20;
-const STATUS_BYTES = 128;
 /** How many records are replayed between two pauses. */
 const RECORDS_PER_SLICE = 20_000;
-
-/** What the journal may lack. It is overwritten in place in the owner file, which needs no free space. */
-interface Status {
-  /** An upper bound on the grace periods of locks whose changes are not synced. */
-  readonly unsyncedMs: number;
-  /** The length of the recovery pause, until a daemon has completed it. */
-  readonly pauseMs: number;
-}
 
 /** Options of {@link LocalJournal}. */
 export interface LocalJournalOptions {
@@ -80,7 +74,9 @@ export class LocalJournal implements Term, JournalSink {
   #timers: Timers | undefined;
   readonly #tick: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#onTick(now) };
   #isWakeScheduled = false;
-  #unwritten: Uint8Array[] = [];
+  /** The records of each line that is still to be written. */
+  #unwritten: (readonly LocalRecord[])[] = [];
+  /** The size of the lines that were added while FAILING. */
   #unwrittenBytes = 0;
   /** Whether the next changes must be synced. A timestamp may be written before they are appended. */
   #isSyncRequested = false;
@@ -89,8 +85,11 @@ export class LocalJournal implements Term, JournalSink {
   /** The journal's time at monotonic zero. */
   #epochMs = 0;
   #stampedWallMs = -Infinity;
-  #status: Status = { unsyncedMs: 0, pauseMs: 0 };
-  #writtenStatus: Status | undefined;
+  #stampedLimit = 0;
+  #tokens!: TokenCounter;
+  /** See `Status`. It is raised here first, and synced before the next line is written. */
+  #unsyncedMs = 0;
+  #status: Status = { unsyncedMs: NaN, synced: [0, 0], written: [0, 0] };
 
   constructor(options: LocalJournalOptions) {
     const { directory, owner, socket, openRecordFile } = this.#options = options;
@@ -118,51 +117,48 @@ export class LocalJournal implements Term, JournalSink {
     const { directory, owner, clock } = this.#options;
     assert(this.#state === "recovering", "a journal is recovered once");
     owner.checkLinked();
-    const tokensPath = pathOf(directory, "tokens");
-    const tokensFile = this.#resources.use(openFile(tokensPath));
-    const tokens = new TokenCounter(tokensFile, readFloor(tokensFile, tokensPath, clock.wallMs()));
+    const status = readStatus(owner.file);
     const replay = new LocalReplay();
     let count = 0;
-    for (const record of this.#file.recover()) {
+    for (const record of this.#file.read()) {
       replay.apply(record);
       if (++count % RECORDS_PER_SLICE === 0) await pause();
     }
-    this.#resume(replay);
+    checkExtent(directory, this.#file.extent, status);
+    const isCut = isShorter(this.#file.extent, status?.written);
+    this.#file.prepare();
+    const tokensPath = pathOf(directory, "tokens");
+    const tokensFile = this.#resources.use(openFile(tokensPath));
+    const floor = Math.max(readFloor(tokensFile, tokensPath, clock.wallMs()), replay.last?.tokenLimit ?? 0);
+    this.#tokens = new TokenCounter(tokensFile, floor);
+    this.#resume(replay, status, isCut);
     this.#timers = timers;
     timers.set(this.#tick, clock.now() + TICK_MS);
-    return this.#persistence(replay.state, tokens);
+    return this.#persistence(replay.state);
   }
 
-  /** Continues the journal's time, and starts a recovery pause if the host has lost power. */
-  #resume({ state, last }: LocalReplay): void {
-    const { owner, boot, clock, log } = this.#options;
-    const { unsyncedMs = 0, pauseMs = 0 } =
-      parseJson<Status>(new TextDecoder().decode(readAt(owner.file, 0, STATUS_BYTES))) ?? {};
+  /** Continues the journal's time, and requests a recovery if unsynced lines may be missing. */
+  #resume({ state, last }: LocalReplay, status: Status | undefined, isCut: boolean): void {
+    const { boot, clock } = this.#options;
     const downMs = last && downtimeSince(last, boot, clock);
     this.#epochMs = last ? last.atMs + (downMs ?? 0) - clock.now() : epochMsOf(clock);
-    // The previous daemon may have died before a sync, and clients are about to learn of its last changes.
-    this.#file.sync();
+    const unsyncedMs = status?.unsyncedMs ?? (last ? UNSYNCED_GRACE_MS_MAX : 0);
     // The uptime does not shorten the pause, because the disk may have moved to another host.
-    const lostMs = downMs === undefined ? unsyncedMs : 0;
-    this.#status = { unsyncedMs: 0, pauseMs: Math.max(pauseMs, lostMs) };
-    const tombstones: JournalRecord[] = [];
-    for (const lock of state.requests()) {
-      const graceMs = graceMsOfSaved(lock);
-      this.#cover(graceMs);
-      // A lock whose changes were not synced may have passed to another holder in the lines that were lost.
-      if (lostMs > 0 && graceMs <= UNSYNCED_GRACE_MS_MAX) tombstones.push([lock.id, lock.lock]);
-    }
-    for (const tombstone of tombstones) state.apply(tombstone);
+    const pauseMs = downMs === undefined || isCut ? unsyncedMs : 0;
+    // The status keeps the evidence of a loss until the request is synced.
+    const written = pauseMs > 0 && status ? status.written : this.#file.extent;
+    this.#status = { ...this.#status, written, synced: this.#file.extent };
+    this.#unsyncedMs = pauseMs;
+    this.#needsSync = pauseMs > 0;
+    for (const lock of state.requests()) this.#cover(graceMsOfSaved(lock));
     this.#state = "writing";
-    // The tombstones share a line with the first timestamp of this boot, which hides the reboot from now on.
-    this.#appendLine(tombstones);
-    if (this.#pauseText) log.warn("store.recovery_pause", { warning: this.#pauseText });
+    // The request shares a line with the first timestamp of this boot, which hides the reboot from now on.
+    this.#appendLine(pauseMs > 0 ? requestRecovery(state, { cause: "power", pauseMs }) : []);
   }
 
-  #persistence(recovered: Replay, tokens: TokenCounter): Persistence {
+  #persistence(recovered: Replay): Persistence {
     const { directory } = this.#options;
-    const outage = () => this.outage ?? this.#pauseText;
-    const pauseMs = () => this.#status.pauseMs;
+    const outage = () => this.outage;
     return {
       guarantee: "local",
       journal: this,
@@ -172,15 +168,8 @@ export class LocalJournal implements Term, JournalSink {
       get outage() {
         return outage();
       },
-      get pauseMs() {
-        return pauseMs();
-      },
-      endPause: () => {
-        this.#status = { ...this.#status, pauseMs: 0 };
-        this.#flush();
-      },
-      nextToken: () => this.#nextToken(tokens),
-      raiseTokens: (floor) => tokens.raise(floor),
+      nextToken: () => this.#nextToken(),
+      raiseTokens: (floor) => this.#tokens.raise(floor),
       protect: (graceMs) => {
         this.#cover(graceMs);
         if (graceMs > UNSYNCED_GRACE_MS_MAX) this.requestSync();
@@ -188,25 +177,18 @@ export class LocalJournal implements Term, JournalSink {
     };
   }
 
-  get #pauseText(): string | undefined {
-    const { pauseMs } = this.#status;
-    if (pauseMs === 0) return undefined;
-    return `The server grants no locks for ${Math.ceil(pauseMs / 1_000)} s after starting, ` +
-      "because a power failure may have left locks unrecorded.";
-  }
-
   /** Makes the pause after a power failure long enough for a lock with this grace period. */
   #cover(graceMs: number): void {
     // Whole seconds keep slowly growing TTLs from rewriting the status at every grant.
     const unsyncedMs = Math.min(Math.ceil(graceMs / 1_000) * 1_000, UNSYNCED_GRACE_MS_MAX);
-    if (unsyncedMs > this.#status.unsyncedMs) this.#status = { ...this.#status, unsyncedMs };
+    this.#unsyncedMs = Math.max(this.#unsyncedMs, unsyncedMs);
   }
 
-  #nextToken(tokens: TokenCounter): number | Fault {
+  #nextToken(): number | Fault {
     const { outage } = this;
     if (outage) return { code: "STORE_UNAVAILABLE", message: `Cannot grant the lock: ${outage}` };
     try {
-      return tokens.next();
+      return this.#tokens.next();
     } catch (error) {
       this.#options.log.warn("directory.failed", { error });
       return { code: "STORE_UNAVAILABLE", message: "Cannot issue a fencing token. See the server log." };
@@ -251,8 +233,9 @@ export class LocalJournal implements Term, JournalSink {
     if (this.#state === "writing") {
       this.#orWarn(() => {
         this.#file.sync();
-        this.#status = { ...this.#status, unsyncedMs: 0 };
-        this.#writeStatus();
+        this.#unsyncedMs = 0;
+        this.#noteExtent({ isSynced: true });
+        this.#syncStatus();
       });
     }
     this.#finish("released");
@@ -280,10 +263,10 @@ export class LocalJournal implements Term, JournalSink {
   #appendLine(records: readonly JournalRecord[]): void {
     // Use the wall clock, which also advances while the host is suspended, as the uptime does.
     const isStale = Math.abs(this.#options.clock.wallMs() - this.#stampedWallMs) >= TICK_MS;
-    const line = encodeLine(isStale ? [this.#stamp(), ...records] : records);
+    const line = isStale || this.#stampedLimit !== this.#tokens.limit ? [this.#stamp(), ...records] : records;
     this.#unwritten.push(line);
-    this.#unwrittenBytes += line.length;
     if (this.#state === "writing") return this.#flush();
+    this.#unwrittenBytes += encodeLine(line).length;
     if (this.#unwrittenBytes > UNWRITTEN_BYTES_MAX) throw new Error(`Cannot continue: ${this.outage}`);
   }
 
@@ -298,6 +281,7 @@ export class LocalJournal implements Term, JournalSink {
       this.#stampedWallMs = -Infinity;
       this.#appendLine([]);
     }
+    if (this.#state === "writing") this.#noteExtent({ isSynced: false });
   }
 
   /** Writes the status and the waiting lines. The outcome decides between WRITING and FAILING. */
@@ -305,10 +289,9 @@ export class LocalJournal implements Term, JournalSink {
     if (this.#state === "ended") return;
     let count = 0;
     try {
-      this.#writeStatus();
+      this.#syncStatus();
       for (const line of this.#unwritten) {
         this.#file.append(line);
-        this.#unwrittenBytes -= line.length;
         count++;
         if (this.#file.isCompacting) this.#compact(() => this.#file.copy(line));
       }
@@ -317,7 +300,7 @@ export class LocalJournal implements Term, JournalSink {
       this.#unwritten = this.#unwritten.slice(count);
       return this.#onWriteFailed(error);
     }
-    this.#unwritten.length = 0;
+    this.#unwritten.length = this.#unwrittenBytes = 0;
     if (this.#needsSync) this.#sync();
     this.#state = "writing";
   }
@@ -344,22 +327,40 @@ export class LocalJournal implements Term, JournalSink {
       this.#finish("unconfirmed");
       throw error;
     }
+    this.#noteExtent({ isSynced: true });
   }
 
-  #writeStatus(): void {
-    if (this.#writtenStatus === this.#status) return;
-    const { owner: { file } } = this.#options;
-    const bytes = new TextEncoder().encode(JSON.stringify(this.#status).padEnd(STATUS_BYTES));
-    assert(bytes.length === STATUS_BYTES, "a status overwrites exactly the previous one");
-    writeAt(file, 0, bytes);
+  /** Makes a changed bound on the unsynced grace periods durable. */
+  #syncStatus(): void {
+    if (this.#status.unsyncedMs === this.#unsyncedMs) return;
+    const { file } = this.#options.owner;
+    const status = { ...this.#status, unsyncedMs: this.#unsyncedMs };
+    // After a failure, it is unknown which bound the disk has.
+    this.#status = { ...status, unsyncedMs: NaN };
+    writeStatus(file, status);
     file.syncDataSync();
-    this.#writtenStatus = this.#status;
+    this.#status = status;
+  }
+
+  /** Records the journal's length. That needs no sync, because an older length is a lower bound too. */
+  #noteExtent({ isSynced }: { readonly isSynced: boolean }): void {
+    const { extent } = this.#file;
+    if (!isSynced && !isShorter(this.#status.written, extent)) return;
+    this.#status = { ...this.#status, written: extent, ...isSynced && { synced: extent } };
+    this.#orWarn(() => writeStatus(this.#options.owner.file, this.#status));
   }
 
   #stamp(): Timestamp {
     const { boot, clock } = this.#options;
     const wallMs = this.#stampedWallMs = clock.wallMs();
-    return { atMs: this.#epochMs + clock.now(), bootId: boot.id, uptimeMs: boot.uptimeMs(), wallMs };
+    const tokenLimit = this.#stampedLimit = this.#tokens.limit;
+    return {
+      atMs: this.#epochMs + clock.now(),
+      bootId: boot.id,
+      uptimeMs: boot.uptimeMs(),
+      wallMs,
+      tokenLimit,
+    };
   }
 
   get needsCompaction(): boolean {
@@ -376,6 +377,8 @@ export class LocalJournal implements Term, JournalSink {
 
   finishCompaction(): void {
     this.#compact(() => this.#file.finishCompaction());
+    // The status must describe the new file, or its truncation would go unnoticed.
+    if (this.#state === "writing") this.#sync();
   }
 
   /** Runs a step of a compaction. After a failure, the old file remains the journal. */

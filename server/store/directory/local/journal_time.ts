@@ -5,6 +5,7 @@
  *
  * @module
  */
+import { isFields } from "../../../../client/protocol/codec.ts";
 import type { Clock } from "../../../runtime/clock.ts";
 import type { JournalRecord } from "../../journal/records.ts";
 import { Replay } from "../../journal/replay.ts";
@@ -28,6 +29,8 @@ export interface Timestamp {
   readonly bootId: string | undefined;
   readonly uptimeMs: number;
   readonly wallMs: number;
+  /** A copy of the token limit, in case the `tokens` file is lost. */
+  readonly tokenLimit: number;
 }
 
 /** A record in the `journal` file. */
@@ -35,16 +38,13 @@ export type LocalRecord = JournalRecord | Timestamp;
 
 /** The state that a `journal` file describes. */
 export class LocalReplay {
-  readonly state: Replay = new Replay();
-  /** Undefined if the file is empty. */
+  /** Undefined if the file has no records. */
   last: Timestamp | undefined;
 
-  constructor(records: Iterable<LocalRecord> = []) {
-    for (const record of records) this.apply(record);
-  }
+  constructor(readonly state: Replay = new Replay()) {}
 
   apply(record: LocalRecord): void {
-    if ("atMs" in record) this.last = record;
+    if (isFields(record) && "atMs" in record) this.last = record as Timestamp;
     else this.state.apply(record);
   }
 }

@@ -8,6 +8,7 @@ import { dirname } from "node:path";
 import { ERRNO } from "../../../../ffi/errno.ts";
 import type { Libc } from "../../../../ffi/libc.ts";
 import { withErrorContext } from "../../../runtime/system_error.ts";
+import { EarlierFormatError } from "../../journal/format.ts";
 import { SharingError } from "../errors.ts";
 import { PRIVATE_DIRECTORY } from "../private_directory.ts";
 import { ifExists, openFile } from "./files.ts";
@@ -60,14 +61,9 @@ export function pathOf(
   return `${privateDirectoryOf(directory)}/${file}`;
 }
 
-/** Throws a SharingError if the directory has locks and values that its journal would not show. */
-export function checkFormat(directory: string): void {
-  if (!ifExists(() => Deno.statSync(pathOf(directory, "ledger")))) return;
-  throw new SharingError(
-    `Cannot use ${directory}: an earlier version has written it in another ` +
-      'format. Nothing was changed. Run "distrilock backup FILE" against that version, start this one on a ' +
-      'new directory, and run "distrilock restore FILE". That moves values, jobs and token order, but no locks.',
-  );
+/** Throws an EarlierFormatError if the directory has locks and values that its journal would not show. */
+export function checkLayout(directory: string): void {
+  if (ifExists(() => Deno.statSync(pathOf(directory, "ledger")))) throw new EarlierFormatError(directory);
 }
 
 /** An open owner file. Disposal releases its lock. */

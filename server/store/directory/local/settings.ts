@@ -5,7 +5,7 @@
  */
 import { SharingError } from "../errors.ts";
 import { ifExists, openFile, parseJson, writeAt } from "./files.ts";
-import { checkFormat, pathOf } from "./owner.ts";
+import { checkLayout, pathOf } from "./owner.ts";
 
 export interface Settings {
   /** With two kinds of election, two daemons would be active. */
@@ -18,7 +18,7 @@ export interface Settings {
 
 /** Throws a SharingError unless the directory is new or has these settings. Changes nothing. */
 export function compareSettings(directory: string, own: Settings): "new" | "same" {
-  checkFormat(directory);
+  checkLayout(directory);
   const path = pathOf(directory, "settings");
   // Read-only, because a writer would wait for the NFS delegation of a dead host.
   using file = ifExists(() => Deno.openSync(path));

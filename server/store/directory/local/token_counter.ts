@@ -26,7 +26,7 @@ export function readFloor(file: Deno.FsFile, path: string, wallMs: number): numb
   const highest = Math.max(...readLimits(file));
   if (highest < 0 && file.statSync().size > 0) {
     throw new DirectoryError(
-      `Cannot use ${path}: the file is corrupt. Delete it to restart fencing tokens from the clock.`,
+      `Cannot use ${path}: the file is corrupt. Delete it. The journal has a copy of the token limit.`,
     );
   }
   const floor = Math.max(highest, tokenFloorAt(wallMs), 0);
@@ -69,6 +69,10 @@ export class TokenCounter {
     this.#file = file;
     this.#token = floor;
     this.#allocateBlock();
+  }
+
+  get limit(): number {
+    return this.#limit;
   }
 
   /** Returns a token above all earlier ones. */

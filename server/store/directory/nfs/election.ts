@@ -7,7 +7,7 @@
 import { within } from "../../../runtime/within.ts";
 import type { ActiveState, Candidate, Election } from "../../election.ts";
 import { SharingError } from "../errors.ts";
-import { JournalDamagedError } from "../../journal/codec.ts";
+import { JournalError } from "../../journal/format.ts";
 import { ClosedError, NfsError, type NfsFile, NfsFiles } from "./files.ts";
 import { NfsJournal, type NfsJournalOptions } from "./journal.ts";
 import { describeTwin, type HostIdentity, identitiesCollide } from "./mount.ts";
@@ -72,7 +72,7 @@ export class NfsElection implements Election {
       return await this.#tryTakeOver(candidate);
     } catch (error) {
       if (error instanceof ClosedError) return undefined;
-      if (!(error instanceof NfsError || error instanceof JournalDamagedError)) throw error;
+      if (!(error instanceof NfsError || error instanceof JournalError)) throw error;
       // Start again from the listing, in case the descriptor has gone stale.
       this.#watch(undefined);
       candidate.onOutage(this.#report(error));
@@ -130,13 +130,13 @@ export class NfsElection implements Election {
   }
 
   /** Logs a failed poll, and describes it to clients. */
-  #report(error: NfsError | JournalDamagedError): string {
+  #report(error: NfsError | JournalError): string {
     const { log } = this.#options;
     if (error instanceof NfsError) {
       log.warn("directory.failed", { error });
       return "the server cannot use its directory.";
     }
-    if (this.#damage !== error.message) log.error("store.journal_damaged", { finding: error.message });
+    if (this.#damage !== error.message) log.error(error.event, { finding: error.message });
     return this.#damage = error.message;
   }
 }

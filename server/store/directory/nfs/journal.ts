@@ -16,7 +16,8 @@ import { assert } from "../../../runtime/assert.ts";
 import type { Clock } from "../../../runtime/clock.ts";
 import type { Log } from "../../../runtime/log.ts";
 import type { JournalHost, RecoverOptions, Term, TermEnd } from "../../election.ts";
-import { encodeLine, encodeLines, JournalDamagedError } from "../../journal/codec.ts";
+import { encodeLine, encodeLines } from "../../journal/codec.ts";
+import { JournalDamagedError } from "../../journal/format.ts";
 import type { JournalRecord, JournalSink } from "../../journal/records.ts";
 import type { Persistence } from "../../store.ts";
 import { tokenFloorAt } from "../../token_floor.ts";
@@ -149,7 +150,7 @@ export class NfsJournal implements Term, JournalSink {
     this.#epochMs = (atMs ?? clock.wallMs()) - clock.now();
     this.#token = this.#writtenToken = Math.max(token, tokenFloorAt(clock.wallMs()), 0);
     const segment = await this.#retry(() => this.#createSegment());
-    const lines = encodeLines([this.#stamp(), ...replay.records()]);
+    const lines = encodeLines([this.#stamp(), ...replay.records()], 0);
     for (let chunk; (chunk = takeChunk(lines)).length > 0;) {
       await this.#retry(() => this.#append(segment, chunk));
     }
@@ -235,7 +236,7 @@ export class NfsJournal implements Term, JournalSink {
     const mark = host?.gate.mark ?? 0;
     const compaction = this.#compaction;
     const line = this.#takeLine();
-    if (line) await this.#retry(() => this.#append(segment!, line));
+    if (line) await this.#retry(() => this.#append(segment!, encodeLine(line, segment!.bytes)));
     const isCopied = (compaction.state === "copying" || compaction.state === "complete") &&
       (!line || await this.#copy(compaction.segment, line));
     if (isCopied && compaction.state === "complete") await this.#switchTo(compaction.segment);
@@ -255,9 +256,9 @@ export class NfsJournal implements Term, JournalSink {
   }
 
   /** A batch is one line, so that it is recovered completely or not at all. */
-  #takeLine(): Uint8Array | undefined {
+  #takeLine(): readonly object[] | undefined {
     if (this.#records.length === 0 && this.#token === this.#writtenToken) return undefined;
-    const line = encodeLine([this.#stamp(), ...this.#records]);
+    const line = [this.#stamp(), ...this.#records];
     this.#records = [];
     this.#writtenToken = this.#token;
     return line;
@@ -300,10 +301,10 @@ export class NfsJournal implements Term, JournalSink {
   }
 
   /** Appends a batch to the next segment. After a failure, gives up the compaction and resolves to false. */
-  async #copy(segment: Segment, line: Uint8Array): Promise<boolean> {
+  async #copy(segment: Segment, line: readonly object[]): Promise<boolean> {
     const { terms: { files }, log } = this.#options;
     try {
-      await this.#append(segment, line);
+      await this.#append(segment, encodeLine(line, segment.bytes));
       return true;
     } catch (error) {
       if (!(error instanceof NfsError)) throw error;
@@ -336,7 +337,8 @@ export class NfsJournal implements Term, JournalSink {
     const { terms, file, identity, clock } = this.#options;
     const stamp = this.#epochMs === undefined ? undefined : this.#stamp();
     this.#beatMs = clock.now();
-    await terms.writeStatus(file, { ...identity, ...stamp, beat: ++this.#beat, isReleased });
+    const written = this.#segment && { segment: this.#segment.number, bytes: this.#segment.bytes };
+    await terms.writeStatus(file, { ...identity, ...stamp, written, beat: ++this.#beat, isReleased });
   }
 
   /** Reads the seal. If there is one, ends the term and rejects with a ClosedError. */

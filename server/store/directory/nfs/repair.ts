@@ -6,11 +6,10 @@
  */
 import { SYSTEM_CLOCK } from "../../../runtime/clock.ts";
 import { SILENT_LOG } from "../../../runtime/log.ts";
-import { randomString } from "../../../runtime/random_string.ts";
-import { TERM_BYTES } from "../../election.ts";
+import { repairingDaemon } from "../../election.ts";
+import { JournalDamagedError } from "../../journal/format.ts";
+import { type Repaired, type RepairOptions, requestRepair } from "../../repair.ts";
 import { DirectoryError } from "../errors.ts";
-import { LIMIT_STEP } from "../local/token_counter.ts";
-import { JournalDamagedError } from "../../journal/codec.ts";
 import { ClosedError, type NfsFile, NfsFiles } from "./files.ts";
 import { NfsJournal } from "./journal.ts";
 import { Terms } from "./terms.ts";
@@ -40,38 +39,38 @@ export async function isNfsDamaged(threads: JournalThreads, directory: string): 
 
 /**
  * Rewrites a damaged journal in a term of its own, and makes later tokens exceed `tokensAbove`. Resolves to
- * the number of requests that it has kept, or to undefined if the journal is intact.
+ * undefined if the journal is intact.
  */
 export async function repairNfs(
   threads: JournalThreads,
   directory: string,
-  tokensAbove?: number,
-): Promise<number | undefined> {
+  { cause, tokensAbove }: RepairOptions = {},
+): Promise<Repaired | undefined> {
   const isDamaged = await isNfsDamaged(threads, directory);
-  if (!isDamaged && tokensAbove === undefined) return undefined;
+  const isNeeded = isDamaged || cause !== undefined;
+  if (!isNeeded && tokensAbove === undefined) return undefined;
   using files = new NfsFiles(threads);
   const terms = new Terms(files, directory);
   let term = await terms.latest();
   let file: NfsFile | undefined;
   while (!file) file = await terms.create(++term);
-  const daemon = { term: randomString(TERM_BYTES), name: "distrilock repair", host: "", port: 0, key: "" };
   const times = { clock: SYSTEM_CLOCK, validForMs: TIMEOUT_MS, stepDownMs: TIMEOUT_MS };
   const journal = new NfsJournal({
     terms,
     term,
     file,
-    identity: { daemon, host: NO_HOST },
+    identity: { daemon: repairingDaemon(), host: NO_HOST },
     log: SILENT_LOG,
     ...times,
   });
   try {
     const found = isDamaged ? await terms.salvage(term) : await terms.inherit(term, { pause: NO_PAUSE });
-    // The last tokens may have been recorded only in the damaged lines.
-    if (isDamaged) found.token += LIMIT_STEP;
-    found.advance({ token: tokensAbove ?? 0 });
+    const known = { cause, token: found.token, tokensAbove, wallMs: SYSTEM_CLOCK.wallMs() };
+    const repaired = isNeeded ? requestRepair(found.replay, known) : undefined;
+    found.advance({ token: repaired?.tokenFloor ?? tokensAbove ?? 0 });
     await journal.begin(found);
     await journal.release();
-    return isDamaged ? [...found.replay.requests()].length : undefined;
+    return repaired;
   } catch (error) {
     if (!(error instanceof ClosedError)) throw error;
     throw new DirectoryError("A server has taken over before the command finished. Run it again.");

@@ -9,10 +9,12 @@
  * @module
  */
 import { Buffer } from "node:buffer";
+import { isFields } from "../../../../client/protocol/codec.ts";
 import { ERRNO } from "../../../../ffi/errno.ts";
 import { assert } from "../../../runtime/assert.ts";
 import type { ActiveDaemon } from "../../election.ts";
-import { decodeLines, encodeLine, JournalDamagedError } from "../../journal/codec.ts";
+import { decodeLines, encodeLine } from "../../journal/codec.ts";
+import { checkFormat, FORMAT, type Format, JournalDamagedError } from "../../journal/format.ts";
 import type { JournalRecord } from "../../journal/records.ts";
 import { Replay } from "../../journal/replay.ts";
 import { pathOf } from "../local/owner.ts";
@@ -43,6 +45,8 @@ export interface Status extends Partial<Stamp> {
   readonly daemon: ActiveDaemon;
   readonly host: HostIdentity;
   readonly beat: number;
+  /** How much had been written, which reveals a segment that has lost its end. */
+  readonly written?: Pointer | undefined;
   /** Whether the daemon has handed over. */
   readonly isReleased?: boolean | undefined;
 }
@@ -56,22 +60,23 @@ export interface Pointer {
 /** The content of a term file. */
 export interface TermState {
   readonly isSealed: boolean;
-  readonly pointer: Pointer | "none" | "damaged";
+  readonly pointer: Pointer & Partial<Format> | "none" | "damaged";
   /** Undefined before the first heartbeat, and sometimes during one. */
   readonly status: Status | undefined;
 }
 
 /** What earlier terms have left. */
 export class Inheritance {
-  readonly replay: Replay = new Replay();
   /** Undefined in a new installation. */
   atMs: number | undefined;
   token = 0;
   /** The name of the last daemon that has served. */
   predecessor: string | undefined;
 
+  constructor(readonly replay: Replay = new Replay()) {}
+
   apply(record: JournalRecord | Stamp): void {
-    if ("atMs" in record) this.advance(record);
+    if (isFields(record) && "atMs" in record) this.advance(record as Stamp);
     else this.replay.apply(record);
   }
 
@@ -141,8 +146,11 @@ export class Terms {
     return file;
   }
 
+  /** Also rejects with the errors of {@link checkFormat}. */
   async read(file: NfsFile): Promise<TermState> {
-    return parseTermFile(await this.files.read(file, 0, TERM_FILE_BYTES));
+    const state = parseTermFile(await this.files.read(file, 0, TERM_FILE_BYTES));
+    if (typeof state.pointer === "object") checkFormat(state.pointer, this.#folder);
+    return state;
   }
 
   async isSealed(file: NfsFile): Promise<boolean> {
@@ -150,7 +158,7 @@ export class Terms {
   }
 
   async writePointer(file: NfsFile, pointer: Pointer): Promise<void> {
-    await this.files.write(file, POINTER_AT, encodeLine([pointer]));
+    await this.files.write(file, POINTER_AT, encodeLine([{ ...FORMAT, ...pointer }]));
   }
 
   async writeStatus(file: NfsFile, status: Status): Promise<void> {
@@ -179,18 +187,25 @@ export class Terms {
       if (pointer === "damaged") throw this.damaged(`bad checksum in the file ${earlier}`);
       if (pointer === "none") continue;
       const name = `${earlier}.${pointer.segment}`;
-      const fault = await this.#load(name, pointer.bytes, found, pause);
+      const { bytes } = status?.written?.segment === pointer.segment ? status.written : pointer;
+      const fault = await this.#load(name, bytes, found, pause);
       if (fault !== undefined) throw this.damaged(`${fault} of the file ${name}`);
       found.advance(status ?? {});
       found.predecessor = status?.daemon.name;
-      break;
+      return found;
+    }
+    // A term without a pointer has served nobody, so its segment can have records only if it inherited them.
+    for (const { name, term: owner } of await this.#segments()) {
+      const stray = new Inheritance();
+      if (owner < term) await this.#load(name, 0, stray, pause);
+      if (stray.replay.maps.size > 0) throw this.damaged(`no term points to the file ${name}`);
     }
     return found;
   }
 
   /** Like {@link inherit}, but reads whatever is left. Locks that have ended may come back. */
   async salvage(term: number): Promise<Inheritance> {
-    const found = new Inheritance();
+    const found = new Inheritance(new Replay({ isSalvage: true }));
     for (let earlier = term - 1; earlier > 0; earlier--) {
       const { pointer, status } = await this.#sealAndRead(earlier, false).catch(ignoreDamage) ?? {};
       found.advance(status ?? {});
@@ -231,6 +246,7 @@ export class Terms {
   ): Promise<string | undefined> {
     const file = await this.#openExisting(name);
     let bad: { readonly start: number; readonly end: number; readonly hasHole: boolean } | undefined;
+    let gap: number | undefined;
     let start = 0;
     let rest: Uint8Array = new Uint8Array();
     try {
@@ -239,7 +255,8 @@ export class Terms {
         const chunk = await this.files.read(file, start + rest.length, CHUNK_BYTES);
         isAtEnd = chunk.length < CHUNK_BYTES;
         const [bytes, offset] = [rest = Buffer.concat([rest, chunk]), start];
-        for (const { records, end } of decodeLines(bytes)) {
+        for (const { records, offset: writtenAt = start, end } of decodeLines(bytes)) {
+          if (writtenAt !== start) gap ??= start;
           for (const record of records ?? []) into.apply(record as JournalRecord | Stamp);
           if (!records) {
             bad ??= {
@@ -257,6 +274,7 @@ export class Terms {
     }
     const isTorn = bad?.hasHole && bad.start >= completeBytes && bad.end === start + rest.length;
     if (bad && !isTorn) return `bad checksum at byte ${bad.start}`;
+    if (gap !== undefined) return `a missing line at byte ${gap}`;
     return start < completeBytes ? `missing data at byte ${start}` : undefined;
   }
 

@@ -7,6 +7,7 @@ import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { type Client, connect, LockError } from "../../../../client/mod.ts";
 import { Load } from "../../../chaos/load.ts";
 import { RealWorld } from "../../../chaos/world.ts";
+import { runCommand } from "../../../support/daemon/command.ts";
 import {
   type DaemonProcess,
   startDaemonProcess,
@@ -114,7 +115,8 @@ Deno.test({
 for (const token of [undefined, "another"]) {
   const how = token === undefined ? "under its old name, so at lower revisions" : "under a new name";
   Deno.test({
-    name: `[I-2] a daemon running through a snapshot restore, ${how}, grants nothing until restarted`,
+    name:
+      `[I-2] a daemon running through a snapshot restore, ${how}, grants nothing, and tokens rise after the pause`,
     ignore: NO_ETCD !== undefined || NO_ETCDCTL !== undefined,
     async fn() {
       await using cluster = await EtcdCluster.start({ members: 1 });
@@ -131,15 +133,23 @@ for (const token of [undefined, "another"]) {
       const before = await client.acquire("x");
       await restoreSnapshot(member!, file, token);
       await cluster.ready();
-      // The daemon may report the outage before it detects the restore.
-      const wrong = /cluster was replaced or restored from a snapshot/;
-      const isFound = () => findings(daemon).some((finding) => wrong.test(finding));
-      await eventually("the daemon logs the restore", isFound, LONG_MS);
-      // The outage may have outlasted the session's validity period.
-      await rejects(acquireUntilRefused(client), /STORE_UNAVAILABLE|SESSION_GONE/);
+      if (token !== undefined) {
+        const isFound = () =>
+          findings(daemon).some((finding) => /cluster was replaced or restored/.test(finding));
+        await eventually("the daemon logs the restore", isFound, LONG_MS);
+        equal((await runCommand("", ["repair", "--rolled-back", "--etcd", cluster.urls])).code, 0);
+        await within("holders are notified", reported, LONG_MS);
+        await daemon.restart();
+      }
+      await eventually(
+        "the daemon recovers",
+        () => daemon.log.some(({ event }) => event === "store.recovery"),
+        LONG_MS,
+      );
       await within("holders are notified", reported, LONG_MS);
-      await using again = await start();
-      await using other = await connect(again.url);
+      await using other = await connect(daemon.url);
+      await rejects(other.tryAcquire("held"), /Grants are paused/);
+      await other.administrator.resumeGrants();
       ok((await other.acquire("x")).token > before.token, "tokens keep rising");
     },
   });
@@ -157,13 +167,4 @@ async function serves(url: string): Promise<boolean> {
 
 function findings({ log }: DaemonProcess): string[] {
   return log.filter(({ event }) => event === "etcd.replaced").map(({ finding }) => String(finding));
-}
-
-/** Acquires a lock repeatedly until the request is refused. */
-async function acquireUntilRefused(client: Client): Promise<void> {
-  try {
-    for (;;) await (await client.acquire("new")).release();
-  } catch (error) {
-    throw error instanceof LockError ? new Error(error.code) : error;
-  }
 }

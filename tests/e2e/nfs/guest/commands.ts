@@ -22,7 +22,7 @@ Deno.test("[P-140] [P-141] a backup restores into another directory, through a s
 
   await using target = await TwoHosts.start();
   const reader = await target.connect("b");
-  await reader.administrator.restore(file, { force: true });
+  await reader.administrator.restore(file, { force: true, upToDate: true });
   await checkRestored(reader, jobs, lastToken);
 });
 

@@ -7,6 +7,7 @@ import { writeJson } from "../../../../server/cluster/wire.ts";
 import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
 import { repairEtcd } from "../../../../server/store/etcd/repair.ts";
 import { testAccessKey, writeAccessKeys } from "../../../support/daemon/access_keys.ts";
+import { endPause } from "../../../support/daemon/backup.ts";
 import { hasOpenssl, makeCertificates } from "../../../support/daemon/certificates.ts";
 import { scrape, temporaryDirectory } from "../../../support/daemon/daemon.ts";
 import { eventually, within } from "../../../support/eventually.ts";
@@ -344,7 +345,7 @@ Deno.test(
 Deno.test("a daemon refuses to start on the keys of the earlier etcd store", async () => {
   await using cluster = new TestCluster();
   cluster.etcd.set("distrilock/h/invoice", Buffer.from("{}"));
-  await rejects(cluster.start(), /earlier version of distrilock wrote them in another layout/);
+  await rejects(cluster.start(), /earlier version, from before 0\.1\.0, has written it in another format/);
 });
 
 Deno.test("the journal stays bounded, and a table larger than an etcd request survives a handover", async () => {
@@ -388,12 +389,13 @@ for (const [what, damage] of Object.entries(DAMAGE)) {
     // An intact journal needs no repair. Then damage the head, or the chunk with the second lock.
     equal(await repairEtcd(etcd.calls(), KEYS, SYSTEM_CLOCK), undefined);
     damage(etcd, etcd.keys().find((key) => Buffer.from(etcd.get(key)!.value).includes('"damaged"'))!);
-    const { rest } = await cluster.start();
+    const { rest, url } = await cluster.start();
     match(`${(await cluster.logged("store.journal_damaged")).finding}`, /Run "distrilock repair"/);
     const refused = await rest.request("POST /v1/locks", { body: { name: "damaged" } });
     deepEqual([refused.status, /is damaged/.test(refused.body.detail)], [503, true]);
     ok(await repairEtcd(etcd.calls(), KEYS, SYSTEM_CLOCK));
     await eventually("the daemon is ready", async () => (await rest.request("GET /readyz")).status === 200);
+    await endPause(url);
     ok((await rest.acquire({ name: "new" })).token > token);
     await rest.release(intact);
   });
@@ -402,15 +404,15 @@ for (const [what, damage] of Object.entries(DAMAGE)) {
 Deno.test("[I-2] repair --tokens-above applies from the next term, and never lowers the floor", async () => {
   await using cluster = new TestCluster();
   const [old, next] = [await cluster.start(), await cluster.start()];
-  await repairEtcd(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, 2 ** 50);
-  await repairEtcd(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, 1);
+  await repairEtcd(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, { tokensAbove: 2 ** 50 });
+  await repairEtcd(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, { tokensAbove: 1 });
   await old.daemon.drain();
   equal((await next.rest.acquire({ name: "a" })).token, 2 ** 50 + 1);
 });
 
 Deno.test("[I-2] repair --tokens-above works on an empty etcd", async () => {
   await using cluster = new TestCluster();
-  equal(await repairEtcd(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, 2 ** 50), undefined);
+  equal(await repairEtcd(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, { tokensAbove: 2 ** 50 }), undefined);
   const { rest } = await cluster.start();
   equal((await rest.acquire({ name: "a" })).token, 2 ** 50 + 1);
 });

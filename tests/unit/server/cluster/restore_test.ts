@@ -6,6 +6,7 @@ import { connect } from "../../../../client/mod.ts";
 import type { HistoryStorage } from "../../../../server/history/entries.ts";
 import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
 import { SILENT_LOG } from "../../../../server/runtime/log.ts";
+import { LINK } from "../../../../server/store/election.ts";
 import { Terms } from "../../../../server/store/etcd/terms.ts";
 import { EtcdJournal } from "../../../../server/store/etcd/journal.ts";
 import { decodeValue, encodeValue, type Head } from "../../../../server/store/etcd/keys.ts";
@@ -18,7 +19,7 @@ import type { RestPeer } from "../../../support/daemon/rest_peer.ts";
 import { KEYS, TestCluster } from "../../../support/etcd/test_cluster.ts";
 
 /** A daemon that nobody can reach. */
-const GHOST = { term: "ghost", name: "ghost", host: "127.0.0.1", port: 1, key: "" };
+const GHOST = { ...LINK, term: "ghost", name: "ghost", host: "127.0.0.1", port: 1, key: "" };
 
 const DISCARDED_HISTORY: HistoryStorage = {
   write: () => Promise.resolve(),
@@ -109,7 +110,7 @@ Deno.test("[I-21] a journal with conflicting locks is reported as damage, and re
   match(refused.body.detail, /is damaged: two of its locks conflict.* Run "distrilock repair"/);
   equal(refused.body.detail.includes("payroll"), false, "the error reveals no lock name");
 
-  equal(await repairEtcd(etcd.calls(), KEYS, SYSTEM_CLOCK), 1);
+  equal((await repairEtcd(etcd.calls(), KEYS, SYSTEM_CLOCK))?.kept, 1);
   await untilReady(rest);
   await rest.release(newer);
 });
@@ -204,7 +205,7 @@ Deno.test("[I-21] without a head, repair finds the locks of a journal that has b
   }
   etcd.set(KEYS.head);
 
-  equal(await repairEtcd(etcd.calls(), KEYS, SYSTEM_CLOCK), 1);
+  equal((await repairEtcd(etcd.calls(), KEYS, SYSTEM_CLOCK))?.kept, 1);
 });
 
 Deno.test("a journal that is as large as its last snapshot is not compacted again, even after a takeover", async () => {

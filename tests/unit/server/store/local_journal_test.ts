@@ -161,11 +161,25 @@ Deno.test("[I-12] after a power failure, nothing is granted until lost locks hav
   const paused = await fixture.restart();
   const refusal = paused.refusal("x");
   equal(refusal.code, "STORE_UNAVAILABLE");
-  match(refusal.message, /grants no locks for 2 s after starting/);
+  match(refusal.message, /Grants are paused for 2 s, because locks may be missing after a power failure/);
   const restartedInPause = await fixture.restart();
   equal(waitedMs(fixture, restartedInPause, "x"), GRACE_MS);
   const restartedAfterPause = await fixture.restart();
   equal(waitedMs(fixture, restartedAfterPause, "x"), 0);
+});
+
+Deno.test("[I-21] unsynced lines that are missing without a reboot count as a power failure", async () => {
+  using fixture = new StoreFixture();
+  const first = await fixture.restart();
+  const journal = pathOf(fixture.directory, "journal");
+  const beforeGrant = Deno.readFileSync(journal);
+  first.grant("x", { session: RESUMABLE });
+  fixture.pass(1_100);
+  first.kill();
+  Deno.writeFileSync(journal, beforeGrant);
+
+  equal(waitedMs(fixture, await fixture.restart(), "x"), GRACE_MS);
+  equal(waitedMs(fixture, await fixture.restart(), "x"), 0);
 });
 
 Deno.test("[I-12] only locks that could outlast the recovery pause are synced", async () => {

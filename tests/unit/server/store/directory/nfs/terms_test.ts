@@ -1,6 +1,7 @@
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { setImmediate } from "node:timers/promises";
-import { JournalDamagedError } from "../../../../../../server/store/journal/codec.ts";
+import { encodeLine } from "../../../../../../server/store/journal/codec.ts";
+import { JournalDamagedError } from "../../../../../../server/store/journal/format.ts";
 import { repairNfs } from "../../../../../../server/store/directory/nfs/repair.ts";
 import { DIRECTORY, FakeNfs, FakeTerm } from "../../../../../support/faults/fake_nfs.ts";
 
@@ -89,7 +90,11 @@ async function writeJournal(last: string): Promise<{ nfs: FakeNfs; segment: { by
   await first.write("old".padEnd(10_000));
   using second = new FakeTerm(nfs, 2);
   await second.takeOver();
-  await second.write("one".padEnd(2_000), last);
+  await second.write("one".padEnd(2_000));
+  // No heartbeat has followed the last batch.
+  const termFile = nfs.files.get("2")!.bytes.slice();
+  await second.write(last);
+  nfs.files.get("2")!.bytes = termFile;
   return { nfs, segment: nfs.files.get("2.1")! };
 }
 
@@ -117,6 +122,13 @@ const DAMAGE: Readonly<Record<string, (nfs: FakeNfs, segment: { bytes: Uint8Arra
   "a hole in an earlier batch": (_, segment) => punchHole(segment, "one"),
   "a changed byte in the final batch": (_, { bytes }) => bytes[bytes.length - 5]!++,
   "a truncated snapshot": (_, segment) => segment.bytes = segment.bytes.slice(0, 5_000),
+  "a removed batch": (_, segment) => {
+    const lines = new TextDecoder().decode(segment.bytes).split(/(?<=\n)/);
+    segment.bytes = new TextEncoder().encode(lines.filter((line) => !line.includes('"one')).join(""));
+  },
+  "emptied term files": (nfs) => {
+    for (const name of ["1", "2"]) nfs.files.get(name)!.bytes = new Uint8Array();
+  },
   "a missing segment": (nfs) => nfs.files.delete("2.1"),
   "a missing term file": (nfs) => nfs.files.delete("2"),
   "a damaged pointer": (nfs) => nfs.files.get("2")!.bytes[4_096 + 12]!++,
@@ -133,6 +145,23 @@ for (const [what, damage] of Object.entries(DAMAGE)) {
     ok((await nfs.inspect()).token > token);
   });
 }
+
+Deno.test("[I-21] a segment that is shorter than the last heartbeat says is damaged", async () => {
+  const { nfs, segment } = await writeJournal("two");
+  const text = new TextDecoder().decode(segment.bytes);
+  segment.bytes = segment.bytes.slice(0, text.lastIndexOf("\n", text.indexOf('"one')) + 1);
+
+  await rejects(nfs.inspect(), /is damaged: missing data/);
+});
+
+Deno.test("[I-23] a newer format is refused, and repair takes no term", async () => {
+  const { nfs } = await writeJournal("two");
+  nfs.files.get("2")!.bytes.set(encodeLine([{ format: 2, version: "3.1.4" }]), 4_096);
+
+  await rejects(nfs.inspect(), /newer version: distrilock 3\.1\.4/);
+  await rejects(repairNfs(nfs.threads(), DIRECTORY, { tokensAbove: 1 }), /newer version/);
+  equal(nfs.files.has("3"), false);
+});
 
 Deno.test("repair keeps the intact batches, and leaves an intact journal alone", async () => {
   const { nfs, segment } = await writeJournal("two");
@@ -151,7 +180,7 @@ Deno.test("[I-2] repair --tokens-above keeps the journal, and fences the running
   await running.write("before");
   const floor = 2 ** 52;
 
-  await repairNfs(nfs.threads(), DIRECTORY, floor);
+  await repairNfs(nfs.threads(), DIRECTORY, { tokensAbove: floor });
   await running.write("after");
 
   deepEqual(running.confirmed, ["before"]);
@@ -162,12 +191,12 @@ Deno.test("[I-2] repair --tokens-above keeps the journal, and fences the running
 Deno.test("[I-2] repair --tokens-above works on an empty directory and on a damaged journal", async () => {
   const floor = 2 ** 52;
   const empty = new FakeNfs();
-  equal(await repairNfs(empty.threads(), DIRECTORY, floor), undefined);
+  equal(await repairNfs(empty.threads(), DIRECTORY, { tokensAbove: floor }), undefined);
   ok((await empty.inspect()).token >= floor);
 
   const { nfs: damaged, segment } = await writeJournal("two");
   punchHole(segment, "one");
-  await repairNfs(damaged.threads(), DIRECTORY, floor);
+  await repairNfs(damaged.threads(), DIRECTORY, { tokensAbove: floor });
   deepEqual(await trimmedKeys(damaged), ["old", "two"]);
   ok((await damaged.inspect()).token >= floor);
 });

@@ -1,0 +1,219 @@
+/**
+ * The one rule for acknowledged state that may be missing: keep what is known, pause new grants, raise the
+ * token floor, mark doubtful values invalid, and report it. See `docs/internals/design/journal.md#recovery`.
+ *
+ * Whoever finds the loss writes a row into the journal with {@link requestRecovery}. The next active daemon
+ * applies it, so the rule survives a crash at any point.
+ *
+ * ```text
+ *   REQUESTED ──▶ PAUSED ──▶ OVER      [the pause has passed, or an operator has ended it]
+ * ```
+ *
+ * Each new active daemon starts a pause from the beginning.
+ *
+ * @module
+ */
+import type { RecoveryCause, RecoveryStatus } from "../../client/protocol/messages.ts";
+import { graceMsOf } from "../lock/request.ts";
+import type { Clock } from "../runtime/clock.ts";
+import type { Task, Timers } from "../runtime/deadlines.ts";
+import type { JournalRecord, SavedLock } from "./journal/records.ts";
+import type { Replay } from "./journal/replay.ts";
+
+/** The pause if the grace periods of the missing sessions are unknown. */
+export const UNKNOWN_GRACE_MS = 60_000;
+/** The journal keeps only the last recovery. */
+const KEY = "last";
+
+const CAUSES: Readonly<Record<RecoveryCause, string>> = {
+  power: "a power failure",
+  repair: "a repair of the journal",
+  restore: "a restore from a backup",
+  rollback: "a rollback of the store",
+  quorum: "a forced etcd quorum",
+};
+
+/** What is known about a loss. */
+export interface Loss {
+  readonly cause: RecoveryCause;
+  /** How long the holder of a missing lock may rely on it, unless that is a lease. */
+  readonly pauseMs: number;
+  /** A number above the tokens of the missing state. */
+  readonly tokenFloor: number;
+}
+
+/** The journal's row. */
+export interface SavedRecovery extends Loss {
+  readonly state: "requested" | "paused" | "over";
+  /** When it was applied, in Unix milliseconds. */
+  readonly at: number;
+}
+
+/** Returns the pause after a loss of unknown extent, given the sessions that are known. */
+export function pauseMsFor(
+  sessions: Iterable<{ graceMs: number; isConnectionless?: boolean | undefined }>,
+): number {
+  let pauseMs = UNKNOWN_GRACE_MS;
+  for (const { graceMs, isConnectionless } of sessions) {
+    if (!isConnectionless) pauseMs = Math.max(pauseMs, graceMs);
+  }
+  return pauseMs;
+}
+
+/** Returns the last recovery in a journal. */
+export function lastRecoveryOf({ maps }: Replay): SavedRecovery | undefined {
+  return maps.get("recovery")?.get(KEY) as SavedRecovery | undefined;
+}
+
+/**
+ * Changes `replay` so that the next active daemon applies the rule. Returns the changes, which must be
+ * journaled atomically. `pauseMs` defaults to {@link pauseMsFor}.
+ */
+export function requestRecovery(
+  replay: Replay,
+  { cause, tokenFloor = 0, pauseMs }: Pick<Loss, "cause"> & Partial<Loss>,
+): JournalRecord[] {
+  pauseMs ??= pauseMsFor([...replay.sessions.values()].map(({ saved }) => saved));
+  const records: JournalRecord[] = [];
+  for (const lock of replay.requests()) {
+    if (mustDrop(lock, cause, pauseMs)) records.push([lock.id, lock.lock]);
+  }
+  records.push({
+    map: "recovery",
+    key: KEY,
+    value: merge(lastRecoveryOf(replay), { cause, pauseMs, tokenFloor }),
+  });
+  for (const record of records) replay.apply(record);
+  return records;
+}
+
+/** Whether a lock's holder must not be told that it still has the lock. The pause reserves its names. */
+function mustDrop({ session, saved }: SavedLock, cause: RecoveryCause, pauseMs: number): boolean {
+  if (graceMsOf(session, saved.ttlMs ?? Infinity, saved.command.atLeastMs) > pauseMs) return false;
+  // Its changes were not synced, so it may have passed to another holder.
+  if (cause === "power") return true;
+  // Its holder may have upgraded it, and would go on believing that after a resume.
+  const { token, mode } = saved.entries[0]!;
+  return !session.isConnectionless && token > 0 && mode !== "EX";
+}
+
+/** A second loss never shortens or weakens a recovery that is not over. */
+function merge(last: SavedRecovery | undefined, loss: Loss): SavedRecovery {
+  const running = last?.state === "over" ? undefined : last;
+  return {
+    state: "requested",
+    at: 0,
+    cause: running && loss.cause === "power" ? running.cause : loss.cause,
+    pauseMs: Math.max(loss.pauseMs, running?.pauseMs ?? 0),
+    tokenFloor: Math.max(loss.tokenFloor, last?.tokenFloor ?? 0),
+  };
+}
+
+/** Describes a recovery to the operator who has caused it, or has to deal with it. */
+export function describeLoss({ cause, pauseMs, tokenFloor }: Loss): string {
+  const tokens = `New fencing tokens exceed ${tokenFloor}.`;
+  if (pauseMs === 0) return `Nothing is missing after ${CAUSES[cause]}. ${tokens}`;
+  const pause =
+    `Locks may be missing after ${CAUSES[cause]}, so grants pause for ${Math.ceil(pauseMs / 1_000)} s. ` +
+    '"distrilock resume-grants" ends the pause.';
+  if (cause === "power") return pause;
+  return `${pause} A missing lease or minimum hold can outlast the pause, so stop its holder. All values are ` +
+    `marked invalid, and recent jobs may run again. ${tokens} If your resources have seen a higher token, ` +
+    'run "distrilock repair --tokens-above".';
+}
+
+/** Options of {@link Recovery}. */
+export interface RecoveryOptions {
+  /** The journal's "recovery" map. */
+  readonly saved: Map<string, SavedRecovery>;
+  readonly clock: Clock;
+  readonly timers: Timers;
+  /** Applies the parts of the rule that happen once. */
+  readonly apply: (loss: Loss & { readonly isDoubtful: boolean }) => void;
+  /** Called when the pause ends. */
+  readonly onResume: (now: number) => void;
+}
+
+/** The active daemon's side of the rule. */
+export class Recovery {
+  readonly #options: RecoveryOptions;
+  readonly #task: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.resume(now) };
+  #last: SavedRecovery | undefined;
+  #endsMs = 0;
+  #report: (status: RecoveryStatus) => void = () => {};
+
+  constructor(options: RecoveryOptions) {
+    this.#options = options;
+    this.#last = options.saved.get(KEY);
+  }
+
+  /** Whether nothing may be granted. */
+  get isPaused(): boolean {
+    return this.#last !== undefined && this.#last.state !== "over";
+  }
+
+  /**
+   * Whether a lock that the journal has kept may have passed to another holder. After a power failure, the
+   * journal keeps only what was synced.
+   */
+  get isDoubtful(): boolean {
+    return this.isPaused && this.#last!.cause !== "power";
+  }
+
+  /** Whether the known locks have yet to be adjusted, which happens as they are restored. */
+  get isRequested(): boolean {
+    return this.#last?.state === "requested";
+  }
+
+  /** Why nothing is granted, if that is the case. The text does not change during a pause. */
+  get pauseText(): string | undefined {
+    if (!this.isPaused) return undefined;
+    const { cause, pauseMs } = this.#last!;
+    return `Grants are paused for ${Math.ceil(pauseMs / 1_000)} s, because locks may be missing after ${
+      CAUSES[cause]
+    }.`;
+  }
+
+  /** The last recovery, if there was one. */
+  get status(): RecoveryStatus | undefined {
+    if (!this.#last) return undefined;
+    const { cause, at, tokenFloor } = this.#last;
+    const resumesIn = this.isPaused ? Math.max(0, Math.ceil(this.#endsMs - this.#options.clock.now())) : 0;
+    return { cause, at, tokenFloor, resumesIn, message: describeLoss(this.#last) };
+  }
+
+  /** Continues the journal's recovery, once the table is restored. `report` is called once per recovery. */
+  start(report: (status: RecoveryStatus) => void): void {
+    this.#report = report;
+    if (this.isPaused) this.#pause();
+  }
+
+  /** Applies the rule to a running daemon that has no locks. */
+  begin(loss: Loss): void {
+    this.#last = merge(this.#last, loss);
+    this.#pause();
+  }
+
+  #pause(): void {
+    const { clock, timers, apply } = this.#options;
+    const last = this.#last!;
+    this.#endsMs = clock.now() + last.pauseMs;
+    timers.set(this.#task, this.#endsMs);
+    if (last.state !== "requested") return;
+    apply({ ...last, isDoubtful: this.isDoubtful && last.pauseMs > 0 });
+    this.#save({ ...last, state: last.pauseMs > 0 ? "paused" : "over", at: Math.round(clock.wallMs()) });
+    this.#report(this.status!);
+  }
+
+  /** Ends the pause, if there is one. */
+  resume(now: number): void {
+    if (!this.isPaused) return;
+    this.#options.timers.set(this.#task, Infinity);
+    this.#save({ ...this.#last!, state: "over" });
+    this.#options.onResume(now);
+  }
+
+  #save(recovery: SavedRecovery): void {
+    this.#options.saved.set(KEY, this.#last = recovery);
+  }
+}

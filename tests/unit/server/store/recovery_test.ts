@@ -1,0 +1,427 @@
+// Missing and unknown data, and the recovery rule, with real daemons in this process.
+import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { Buffer } from "node:buffer";
+import { DatabaseSync } from "node:sqlite";
+import { gunzipSync, gzipSync } from "node:zlib";
+import { connect } from "../../../../client/mod.ts";
+import { runRepair } from "../../../../server/cli/repair.ts";
+import { readConfig } from "../../../../server/config/config.ts";
+import { Archive } from "../../../../server/history/archive.ts";
+import { openHistory } from "../../../../server/history/open.ts";
+import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
+import { pathOf } from "../../../../server/store/directory/local/owner.ts";
+import { decodeValue, encodeValue, type Head, weightOf } from "../../../../server/store/etcd/keys.ts";
+import { repairEtcd } from "../../../../server/store/etcd/repair.ts";
+import { encodeLine } from "../../../../server/store/journal/codec.ts";
+import type { RepairOptions } from "../../../../server/store/repair.ts";
+import { endPause } from "../../../support/daemon/backup.ts";
+import { startDaemon, startOnEtcd, temporaryDirectory } from "../../../support/daemon/daemon.ts";
+import { connectRaw } from "../../../support/daemon/raw_peer.ts";
+import { RestPeer } from "../../../support/daemon/rest_peer.ts";
+import { KEYS, TestCluster } from "../../../support/etcd/test_cluster.ts";
+import { eventually } from "../../../support/eventually.ts";
+
+const HOUR_MS = 3_600_000;
+const HIGH_TOKEN = 2 ** 50;
+
+/** A local directory, whose daemons are stopped between the steps of a test. */
+class Directory implements Disposable {
+  readonly #directory = temporaryDirectory();
+  readonly path = this.#directory.path;
+  readonly journal = pathOf(this.path, "journal");
+
+  async start() {
+    const daemon = await startDaemon({ directory: this.path, requires: "one server" });
+    return Object.assign(daemon, { rest: new RestPeer(daemon) });
+  }
+
+  /** Takes long leases on "a", "b" and "c", and resolves to the last token. */
+  async fill(): Promise<number> {
+    await using daemon = await this.start();
+    await daemon.rest.acquire({ name: "a", ttl: HOUR_MS });
+    await daemon.rest.acquire({ name: "b", ttl: HOUR_MS });
+    return (await daemon.rest.acquire({ name: "c", ttl: HOUR_MS })).token;
+  }
+
+  repair(options?: RepairOptions): Promise<string> {
+    return runRepair(readConfig([`--directory=${this.path}`], () => undefined, () => ""), options);
+  }
+
+  /** Edits the journal's lines. */
+  edit(change: (lines: string[]) => string[]): void {
+    Deno.writeTextFileSync(
+      this.journal,
+      change(Deno.readTextFileSync(this.journal).split(/(?<=\n)/)).join(""),
+    );
+  }
+
+  [Symbol.dispose](): void {
+    this.#directory[Symbol.dispose]();
+  }
+}
+
+function tryLock(rest: RestPeer, name: string) {
+  return rest.request("POST /v1/locks", { body: { name } });
+}
+
+function headOf({ etcd }: TestCluster): Head {
+  return decodeValue<Head>(etcd.get(KEYS.head)!.value)!;
+}
+
+const UNKNOWN_RECORDS: Record<string, object> = {
+  "type": { reservation: "a" },
+  'mode "XX"': ["session", 1, { names: ["a"], mode: "XX", waitMs: 0 }, 7, 1, 0],
+  'field "until"': ["session", 1, { names: ["a"], mode: "EX", waitMs: 0, until: 1 }, 7, 1, 0],
+  'field "tenant"': ["session", null, { graceMs: 0, sinceMs: 0, tenant: "t" }],
+  'map "quotas"': { map: "quotas", key: "a", value: 1 },
+  'field "table"': { map: "values", key: "a", table: "values" },
+};
+
+/** Encodes a record as it is, even if it looks like a request. */
+function rawLine(record: object): Buffer {
+  return encodeLine([{ toJSON: () => record }]);
+}
+
+for (const [what, record] of Object.entries(UNKNOWN_RECORDS)) {
+  Deno.test(`[I-23] a record with an unknown ${what} is refused by the daemon and by repair, and left intact`, async () => {
+    using directory = new Directory();
+    await directory.fill();
+    directory.edit((lines) => [...lines, rawLine(record).toString(), "torn"]);
+    const before = Deno.readFileSync(directory.journal);
+    const error = new RegExp(`written by a newer version: a record has an unknown ${what}`);
+
+    await rejects(directory.start(), error);
+    await rejects(directory.repair(), error);
+    deepEqual(Deno.readFileSync(directory.journal), before);
+
+    directory.edit((lines) => lines.toSpliced(1, 1));
+    await rejects(directory.repair(), error, "damage does not hide the record");
+  });
+}
+
+const OTHER_HEADERS: Record<string, { header: object; error: RegExp }> = {
+  newer: { header: { format: 2, version: "3.1.4" }, error: /newer version: distrilock 3\.1\.4, in format 2/ },
+  earlier: { header: { atMs: 0 }, error: /an earlier version, from before 0\.1\.0/ },
+};
+
+for (const [age, { header, error }] of Object.entries(OTHER_HEADERS)) {
+  Deno.test(`[I-23] a local journal of a ${age} version is refused by name`, async () => {
+    using directory = new Directory();
+    await directory.fill();
+    directory.edit(() => [encodeLine([header]).toString(), "a line in another syntax\n"]);
+    const before = Deno.readFileSync(directory.journal);
+
+    await rejects(directory.start(), error);
+    await rejects(directory.repair(), error);
+    deepEqual(Deno.readFileSync(directory.journal), before);
+  });
+}
+
+Deno.test("[I-23] a daemon stays up and writes nothing if etcd's head is newer, and repair refuses it", async () => {
+  await using cluster = new TestCluster();
+  await (await cluster.start()).daemon.stop();
+  cluster.etcd.set(KEYS.head, encodeValue({ ...headOf(cluster), format: 2, version: "3.1.4" }));
+  const { revision } = cluster.etcd;
+
+  const { rest } = await cluster.start();
+  match((await tryLock(rest, "a")).body.detail, /newer version: distrilock 3\.1\.4, in format 2/);
+  await cluster.logged("store.newer_format");
+  await rejects(repairEtcd(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, { tokensAbove: 1 }), /newer version/);
+  equal(cluster.etcd.revision, revision);
+});
+
+Deno.test("[I-23] an unknown record in etcd stops all grants, and repair refuses it", async () => {
+  await using cluster = new TestCluster();
+  await (await cluster.start()).daemon.stop();
+  const [head, line] = [headOf(cluster), rawLine({ reservation: "a" })];
+  cluster.etcd.set(KEYS.chunk(head.end), line);
+  cluster.etcd.set(KEYS.head, encodeValue({ ...head, end: head.end + weightOf(line) }));
+
+  const { rest } = await cluster.start();
+  match((await tryLock(rest, "a")).body.detail, /newer version: a record has an unknown type/);
+  await rejects(repairEtcd(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK), /newer version/);
+});
+
+Deno.test("a standby with another link version says which server to upgrade, and does not depose it", async () => {
+  await using cluster = new TestCluster();
+  const active = await cluster.start();
+  const { term } = cluster.active;
+  cluster.etcd.set(KEYS.active, encodeValue({ ...cluster.active, link: 2, version: "3.1.4" }));
+
+  const standby = await cluster.start();
+  match((await tryLock(standby.rest, "a")).body.detail, /runs distrilock 3\.1\.4 .* Upgrade this one/);
+  equal(cluster.active.term, term);
+  equal((await tryLock(active.rest, "a")).status, 201);
+});
+
+Deno.test("[P-10] a client of another version is told the server's version, and what to upgrade", async () => {
+  await using daemon = await startDaemon();
+  await using peer = await connectRaw(daemon, "tcp", { hello: false });
+  const unknownField = await peer.request({ id: 1, op: "hello", version: 1, visit: true });
+  match(
+    unknownField.error.message,
+    /"visit": no such field\. This server is distrilock [\d.]+ Upgrade it if/,
+  );
+
+  await using newer = await connectRaw(daemon, "tcp", { hello: false });
+  match((await newer.request({ id: 1, op: "hello", version: 2 })).error.message, /Upgrade the server\.$/);
+});
+
+Deno.test("[I-23] a newer backup is refused by name", async () => {
+  await using daemon = await startDaemon();
+  await using client = await connect(daemon.url);
+  const backup = JSON.parse(gunzipSync((await client.administrator.backup()).file).toString());
+  const restore = (changes: object) =>
+    client.administrator.restore(gzipSync(JSON.stringify({ ...backup, version: "3.1.4", ...changes })));
+  const refusal = { code: "UNSUPPORTED", message: /newer version: distrilock 3\.1\.4/ };
+
+  await rejects(restore({ format: "distrilock-backup-2" }), refusal);
+  await rejects(restore({ leases: [] }), refusal);
+});
+
+Deno.test("[I-23] a newer history is left intact, and the daemon keeps its own in memory", () => {
+  using directory = temporaryDirectory();
+  const stem = `${directory.path}/history`;
+  const database = new DatabaseSync(`${stem}.db`);
+  database.exec("PRAGMA user_version = 1000; CREATE TABLE entries (other)");
+  database.close();
+  const before = Deno.readFileSync(`${stem}.db`);
+  const warnings: string[] = [];
+
+  new Archive({ stem, ageMsMax: HOUR_MS, bytesMax: 2 ** 20 }, (warning) => warnings.push(warning)).close();
+  match(warnings.join(), /kept in memory: .* a newer version, in format 1000/);
+  deepEqual(Deno.readFileSync(`${stem}.db`), before);
+});
+
+const LOSSES: Record<string, (directory: Directory) => void> = {
+  "a removed line": (directory) => directory.edit((lines) => lines.filter((line) => !line.includes('["b"]'))),
+  "a removed first line": (directory) => directory.edit((lines) => lines.slice(1)),
+  "a removed end": (directory) => directory.edit((lines) => lines.slice(0, -2)),
+  "a zeroed end": (directory) =>
+    directory.edit((lines) => [...lines.slice(0, -2), "\0".repeat(lines.slice(-2).join("").length)]),
+  "an emptied journal": ({ journal }) => Deno.truncateSync(journal),
+  "a deleted journal": ({ journal }) => Deno.removeSync(journal),
+  "a deleted journal and owner file": ({ path, journal }) => {
+    Deno.removeSync(journal);
+    Deno.removeSync(pathOf(path, "owner"));
+  },
+};
+
+for (const [what, lose] of Object.entries(LOSSES)) {
+  Deno.test(`[I-2] [I-21] ${what} is damage, and grants pause after the repair`, async () => {
+    using directory = new Directory();
+    const token = await directory.fill();
+    lose(directory);
+
+    await rejects(directory.start(), /is damaged/);
+    await rejects(directory.start(), /is damaged/, "the first start has not hidden it");
+    match(await directory.repair(), /^Rewrote /);
+
+    await using daemon = await directory.start();
+    match((await tryLock(daemon.rest, "new")).body.detail, /paused for 60 s.* after a repair/);
+    await endPause(daemon.url);
+    ok((await daemon.rest.acquire({ name: "new" })).token > token);
+  });
+}
+
+Deno.test("[I-21] repair --rolled-back applies the recovery rule to an intact journal", async () => {
+  using directory = new Directory();
+  await directory.fill();
+  match(await directory.repair({ cause: "rollback" }), /has 3 locks .* after a rollback/);
+
+  await using daemon = await directory.start();
+  match((await tryLock(daemon.rest, "new")).body.detail, /are paused/);
+});
+
+Deno.test("[I-2] tokens keep rising after the tokens file is deleted", async () => {
+  using directory = new Directory();
+  await directory.repair({ tokensAbove: HIGH_TOKEN });
+  const token = await directory.fill();
+  Deno.removeSync(pathOf(directory.path, "tokens"));
+
+  await using daemon = await directory.start();
+  ok((await daemon.rest.acquire({ name: "new" })).token > token);
+});
+
+Deno.test("[P-154] after a repair, known leases are kept but not confirmed, and values are invalid", async () => {
+  using directory = new Directory();
+  const lease = { key: "worker-1-with-a-long-key", ttl: HOUR_MS };
+  {
+    await using daemon = await directory.start();
+    await using client = await connect(daemon.url, { grace: 90_000 });
+    await client.request("value", (lock) => lock.setValue("old"));
+    await client.lease("first", lease);
+    await client.lease("second", lease);
+    await using idle = await connectRaw(daemon, "tcp", { hello: false });
+    await idle.request({ id: 1, op: "hello", version: 1, grace: 120_000 });
+  }
+  // The line of the first lease also has the session of both.
+  directory.edit((lines) => lines.filter((line) => !line.includes('["first"]')));
+  match(await directory.repair(), /grants pause for 120 s/);
+
+  await using daemon = await directory.start();
+  await using peer = await connectRaw(daemon, "tcp");
+  const second = { name: "second", key: lease.key };
+  equal(
+    (await peer.request({ id: 2, op: "lease", ...second, ttl: HOUR_MS })).error.code,
+    "STORE_UNAVAILABLE",
+  );
+  equal((await peer.request({ id: 3, op: "renewLease", ...second })).error.code, "STORE_UNAVAILABLE");
+  equal((await peer.request({ id: 4, op: "getLease", ...second })).error.code, "STORE_UNAVAILABLE");
+  equal((await daemon.rest.request("GET /readyz")).status, 200);
+
+  await endPause(daemon.url);
+  equal((await tryLock(daemon.rest, "second")).status, 423);
+  equal((await peer.request({ id: 5, op: "renewLease", ...second })).ok, true);
+  deepEqual((await peer.request({ id: 6, op: "acquire", name: "value" })).value, {
+    text: "old",
+    valid: false,
+  });
+});
+
+Deno.test("[I-2] [I-21] daemons notice a rollback of etcd, recover once, and report it everywhere", async () => {
+  await using cluster = new TestCluster();
+  const posted: { event: string }[] = [];
+  const options = {
+    flags: ["--notify-url=http://127.0.0.1:1"],
+    fetchWebhook(_url: string, { body }: RequestInit) {
+      posted.push(JSON.parse(body as string));
+      return Promise.resolve(new Response());
+    },
+  };
+  const [active, standby] = [await cluster.start(options), await cluster.start(options)];
+  await active.rest.acquire({ name: "known", ttl: HOUR_MS });
+  const { revision } = cluster.etcd;
+  const { token } = await active.rest.acquire({ name: "lost", ttl: 30_000 });
+
+  cluster.etcd.rollBack(revision);
+  await cluster.logged("store.recovery");
+  const isPaused = async () => /after a rollback/.test((await tryLock(standby.rest, "lost")).body.detail);
+  await eventually("a try is refused", isPaused);
+  await using client = await connect(standby.url);
+  const { recovery } = await client.administrator.status();
+  deepEqual([recovery?.cause, recovery!.resumesIn > 50_000], ["rollback", true]);
+  equal((await client.administrator.health()).state, "degraded");
+  await eventually("the webhook is called", () => posted.some(({ event }) => event === "store.recovery"));
+
+  const waiter = client.acquire("lost");
+  ok(await client.administrator.resumeGrants());
+  ok((await waiter).token > token);
+  equal(await client.tryAcquire("known"), null);
+  equal(cluster.log.filter(({ event }) => event === "store.recovery").length, 1);
+});
+
+Deno.test("[I-21] a daemon that has seen later writes deposes one that serves the rolled-back state", async () => {
+  await using cluster = new TestCluster();
+  const old = await cluster.start({ name: "old" });
+  const { revision } = cluster.etcd;
+  await old.rest.acquire({ name: "lost" });
+  cluster.etcd.faultFor = (_transaction, client) => client === "old" ? "request-lost" : "fine";
+  cluster.etcd.rollBack(revision);
+  const unaware = await cluster.start();
+  await eventually(
+    "it has overtaken the lost writes",
+    async () => (await tryLock(unaware.rest, "a")).status === 201,
+  );
+  for (const name of "bcdefghij") await unaware.rest.acquire({ name });
+
+  cluster.etcd.faultFor = () => "fine";
+  equal((await cluster.logged("store.recovery")).cause, "rollback");
+});
+
+Deno.test("[I-21] a recovery outlives the daemon that has requested it, and its pause outlives a failover", async () => {
+  await using cluster = new TestCluster();
+  await (await cluster.start()).daemon.stop();
+  cluster.etcd.set(KEYS.head, encodeValue({ ...headOf(cluster), loss: "rollback" }));
+  const first = await cluster.start();
+  const second = await cluster.start();
+  await first.daemon.drain();
+
+  await eventually(
+    "a try is refused",
+    async () => /are paused/.test((await tryLock(second.rest, "a")).body.detail),
+  );
+  equal(cluster.log.filter(({ event }) => event === "store.recovery").length, 1);
+});
+
+Deno.test("[I-1] after a forced quorum, a session keeps its exclusive lock, but not one that it may have upgraded", async () => {
+  await using cluster = new TestCluster();
+  const { url } = await cluster.start();
+  await using client = await connect(url);
+  const exclusive = await client.acquire("exclusive");
+  const shared = await client.acquire("shared", { mode: "PR" });
+
+  await repairEtcd(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, { cause: "quorum" });
+  await eventually("the shared lock is lost", () => shared.signal.aborted);
+  ok(await exclusive.verify());
+});
+
+Deno.test("[I-20] a recovery restarts the TTL of a lease, and the next daemon keeps that", async () => {
+  await using cluster = new TestCluster();
+  const first = await cluster.start();
+  await first.rest.acquire({ name: "a", ttl: HOUR_MS });
+  await first.daemon.stop();
+  const head = headOf(cluster);
+  cluster.etcd.set(KEYS.head, encodeValue({ ...head, atMs: head.atMs + HOUR_MS / 2, loss: "rollback" }));
+  await (await cluster.start()).daemon.stop();
+
+  const { body: { held: [holder] } } = await (await cluster.start()).rest.request("GET /v1/who?name=a");
+  ok(holder.expires - Date.now() > 0.9 * HOUR_MS);
+});
+
+Deno.test("[P-142] a restore pauses grants, marks the values invalid, and leaves a gap in the history", async () => {
+  await using source = await startDaemon();
+  await using writer = await connect(source.url, { grace: 90_000 });
+  await writer.request("value", (lock) => lock.setValue("old"));
+  const { file } = await writer.administrator.backup();
+
+  await using target = await startDaemon({ openHistory });
+  await using client = await connect(target.url);
+  const { recovery } = await client.administrator.restore(file, { tokensAbove: HIGH_TOKEN });
+  match(recovery.message, /pause for 90 s.* A missing lease/);
+  equal(recovery.tokenFloor, HIGH_TOKEN);
+  await rejects(client.tryAcquire("value"), /are paused/);
+  ok((await client.history()).gaps.some(({ message }) => message === recovery.message));
+
+  ok(await client.administrator.resumeGrants());
+  equal(await client.administrator.resumeGrants(), false);
+  await using lock = await client.acquire("value");
+  deepEqual([lock.value, lock.token], [{ text: "old", valid: false }, HIGH_TOKEN + 1]);
+});
+
+/** Restores a backup into a new store. Resolves to a token, and to a backup of that store. */
+async function restoreAndGrant(file: Uint8Array | undefined) {
+  await using daemon = await startOnEtcd();
+  await using client = await connect(daemon.url);
+  if (file) await client.administrator.restore(file, { upToDate: true });
+  const token = await client.request("a", ({ token }) => token);
+  return { token, file: (await client.administrator.backup()).file };
+}
+
+Deno.test("[I-2] [P-142] tokens rise when an older backup is restored after a newer one", async () => {
+  const original = await restoreAndGrant(undefined);
+  const fromOlder = await restoreAndGrant(original.file);
+  const fromNewer = await restoreAndGrant(fromOlder.file);
+  const fromOlderAgain = await restoreAndGrant(original.file);
+
+  ok(fromNewer.token > fromOlder.token);
+  ok(fromOlderAgain.token > fromNewer.token);
+});
+
+Deno.test("[I-2] tokens rise after a restore, the loss of etcd's head and a repair", async () => {
+  const { file } = await restoreAndGrant(undefined);
+  await using cluster = new TestCluster();
+  const first = await cluster.start();
+  {
+    await using client = await connect(first.url);
+    await client.administrator.restore(file, { upToDate: true, tokensAbove: HIGH_TOKEN });
+  }
+  await first.daemon.stop();
+  cluster.etcd.set(KEYS.head);
+
+  const repaired = await repairEtcd(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK);
+  ok(repaired!.tokenFloor > HIGH_TOKEN);
+  const { url, rest } = await cluster.start();
+  await endPause(url);
+  ok((await rest.acquire({ name: "a" })).token > repaired!.tokenFloor);
+});
