@@ -87,14 +87,14 @@ export function requestRecovery(
   return records;
 }
 
-/** Whether a lock's holder must not be told that it still has the lock. The pause reserves its names. */
+/**
+ * Whether to drop a request that may have changed or ended in the missing part. Its client would otherwise be
+ * told that it still has the lock. The pause reserves its names instead.
+ */
 function mustDrop({ session, saved }: SavedLock, cause: RecoveryCause, pauseMs: number): boolean {
-  if (graceMsOf(session, saved.ttlMs ?? Infinity, saved.command.atLeastMs) > pauseMs) return false;
-  // Its changes were not synced, so it may have passed to another holder.
-  if (cause === "power") return true;
-  // Its holder may have upgraded it, and would go on believing that after a resume.
-  const { token, mode } = saved.entries[0]!;
-  return !session.isConnectionless && token > 0 && mode !== "EX";
+  const isCovered = graceMsOf(session, saved.ttlMs ?? Infinity, saved.command.atLeastMs) <= pauseMs;
+  // A lease stays, in case an operator ends the pause. See `Recovery.isDoubtful`.
+  return isCovered && (cause === "power" || !session.isConnectionless);
 }
 
 /** A second loss never shortens or weakens a recovery that is not over. */

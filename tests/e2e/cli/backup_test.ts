@@ -18,7 +18,7 @@ Deno.test("backup keeps its file private and intact, and restore lists held lock
   const saved = await client.request("deploy", () => run("backup", file));
   match(
     saved.output,
-    /^Saved 0 values, 0 jobs and the token floor to .*\n.*held.*\n {2}deploy\nLocks may be missing .* tokens exceed \d+\..*\n$/,
+    /^Saved 0 values, 0 jobs and the token floor to .*\n.*held.*\n {2}deploy\n$/,
   );
   equal(Deno.statSync(file).mode! & 0o777, 0o600);
 
@@ -31,5 +31,8 @@ Deno.test("backup keeps its file private and intact, and restore lists held lock
   const refused = await run("restore", file);
   equal(refused.code, 75);
   match(refused.errors, /"deploy".*--force/);
-  match((await run("restore", file, "--force")).output, /^Restored 0 values.*\n.*\n {2}deploy\n$/);
+  match(
+    (await run("restore", file, "--force")).output,
+    /^Restored 0 values.*\n.*\n {2}deploy\nLocks may be missing .* tokens exceed \d+\..*\n$/,
+  );
 });

@@ -4,7 +4,7 @@
  * @module
  */
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
-import { type Client, connect, LockError } from "../../../../client/mod.ts";
+import { connect, LockError } from "../../../../client/mod.ts";
 import { Load } from "../../../chaos/load.ts";
 import { RealWorld } from "../../../chaos/world.ts";
 import { runCommand } from "../../../support/daemon/command.ts";

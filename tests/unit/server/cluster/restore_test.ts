@@ -111,7 +111,7 @@ Deno.test("[I-21] a journal with conflicting locks is reported as damage, and re
   equal(refused.body.detail.includes("payroll"), false, "the error reveals no lock name");
 
   equal((await repairEtcd(etcd.calls(), KEYS, SYSTEM_CLOCK))?.kept, 1);
-  await untilReady(rest);
+  await cluster.logged("store.recovery");
   await rest.release(newer);
 });
 

@@ -344,16 +344,15 @@ Deno.test("[I-21] a recovery outlives the daemon that has requested it, and its 
   equal(cluster.log.filter(({ event }) => event === "store.recovery").length, 1);
 });
 
-Deno.test("[I-1] after a forced quorum, a session keeps its exclusive lock, but not one that it may have upgraded", async () => {
+Deno.test("[I-1] after a forced quorum, a session loses a lock that it may have changed since", async () => {
   await using cluster = new TestCluster();
   const { url } = await cluster.start();
   await using client = await connect(url);
-  const exclusive = await client.acquire("exclusive");
-  const shared = await client.acquire("shared", { mode: "PR" });
+  const lock = await client.acquire("a", { mode: "PR" });
 
   await repairEtcd(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, { cause: "quorum" });
-  await eventually("the shared lock is lost", () => shared.signal.aborted);
-  ok(await exclusive.verify());
+  await eventually("the lock is lost", () => lock.signal.aborted);
+  await rejects(client.tryAcquire("a"), /after a forced etcd quorum/);
 });
 
 Deno.test("[I-20] a recovery restarts the TTL of a lease, and the next daemon keeps that", async () => {
