@@ -19,7 +19,7 @@
  */
 import { Buffer } from "node:buffer";
 import process from "node:process";
-import type { Guarantee, ServerHealth } from "../client/protocol/messages.ts";
+import type { Guarantee } from "../client/protocol/messages.ts";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../client/typescript/transport/transport.ts";
 import { TextHandler } from "./api/compat/godistlock.ts";
@@ -52,6 +52,7 @@ import { LockCounters, StoreCounters } from "./observe/counters.ts";
 import { isHealthy, readinessChecks } from "./observe/health.ts";
 import { EventLoopLag, Statistics } from "./observe/statistics.ts";
 import { type ClusterView, HealthMonitor } from "./observe/health_monitor.ts";
+import type { ServerReport } from "./observe/health_report.ts";
 import { type MetricSources, type ProcessStats, renderMetrics } from "./observe/metrics.ts";
 import { NameClasses } from "./observe/name_classes.ts";
 import { assert } from "./runtime/assert.ts";
@@ -120,6 +121,8 @@ export interface ServiceContext {
   addresses(): DaemonAddresses | undefined;
   /** Returns when the first of the daemon's certificates expires, in Unix milliseconds, or Infinity. */
   certificateExpires(): number;
+  /** See `HealthSources`. */
+  readonly memberFault?: () => string | undefined;
   /** Applies the daemon's socket options to the connections of a listening port. */
   tunePort(port: number): void;
   /** Starts shutting the daemon down, at an administrator's request. */
@@ -381,8 +384,8 @@ export class Service {
   }
 
   /** Describes this daemon for the health report. */
-  describeServer(): ServerHealth {
-    const { serverName: name, certificateExpires } = this.#context;
+  describeServer(): ServerReport {
+    const { serverName: name, certificateExpires, clock, authenticator } = this.#context;
     const { store, cluster } = this.#opened;
     const expires = certificateExpires();
     const problem = store.problem ?? (store.available ? undefined : "its store is unavailable.");
@@ -392,6 +395,8 @@ export class Service {
       version: SOFTWARE_VERSION,
       certificateExpires: Number.isFinite(expires) ? expires : undefined,
       error: this.#sessions.drain.hasBegun ? "it is shutting down." : problem,
+      wallMs: clock.wallMs(),
+      accessKeys: authenticator.fingerprint,
     };
   }
 
@@ -625,7 +630,12 @@ export class Service {
     const { connections } = this;
     const sessions = this.#sessions;
     const readiness = () =>
-      readinessChecks({ store, isDraining: sessions.drain.hasBegun, refusal: () => connections.refusal });
+      readinessChecks({
+        store,
+        isDraining: sessions.drain.hasBegun,
+        refusal: () => connections.refusal,
+        memberFault: this.#context.memberFault,
+      });
     const sources: Omit<MetricSources, "jobs" | "health" | "census"> = {
       jobRuns: this.#jobs.counts,
       build: { version: SOFTWARE_VERSION, store: storeKind, guarantee: store.guarantee },
@@ -663,6 +673,7 @@ export class Service {
       limits,
       log: throttledLog(log, this.#resources.use(new Throttle()), isThrottled),
       notifier,
+      serverWithWrongClock: () => this.#health.isClockWrong ? this.#context.serverName : undefined,
       watchIntervalMs: jobWatchIntervalMs,
       batch: this.#batch,
     });

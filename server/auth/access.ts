@@ -52,6 +52,8 @@ export interface Authenticator {
   readonly allowsAnonymous: boolean;
   /** When the next access key expires, in Unix milliseconds, or Infinity if none does. */
   readonly nextExpiryWallMs: number;
+  /** Equal on two daemons if they have loaded the same keys and permissions, in any order. */
+  readonly fingerprint: string;
   /**
    * Authenticates an access key, or an anonymous client if there is none. `peer` is the client's address.
    * Throws a {@link Refusal}, which is the same for every wrong key, so that guessing reveals nothing.
@@ -92,6 +94,7 @@ export function accessOfRestored(authenticator: Authenticator, subject: string, 
 export const NO_AUTHENTICATION: Authenticator = Object.freeze({
   allowsAnonymous: true,
   nextExpiryWallMs: Infinity,
+  fingerprint: "none",
   knows: () => true,
   authenticate: (_accessKey: string | undefined, peer?: string) =>
     peer === undefined ? OPEN_ACCESS : { ...OPEN_ACCESS, account: peer },

@@ -71,6 +71,11 @@ export class KeyAuthenticator implements Authenticator {
     });
   }
 
+  get fingerprint(): string {
+    const lines = [...this.#entries.values()].map((entry) => JSON.stringify(entry));
+    return createHash("sha256").update(lines.sort().join("\n")).digest("base64");
+  }
+
   get allowsAnonymous(): boolean {
     return this.#find(ANONYMOUS_KEY) !== undefined;
   }

@@ -57,10 +57,10 @@ async function examineEtcd(config: Config): Promise<readonly Finding[]> {
   const calls = openCluster(config, config.limits.etcdCallMs);
   try {
     await lookUpMembers(calls.options.endpoints);
-    using probe = new EtcdProbe(calls.options);
+    const keys = new Keys(config.etcdPrefix);
+    using probe = new EtcdProbe(calls.options, keys.head);
     const found = [...checkMembers(await probe.read()), ...await checkAccess(calls, config.etcdPrefix)];
     if (worstOf(found) === "fail") return found;
-    const keys = new Keys(config.etcdPrefix);
     return [...found, ...await checkJournal(() => isEtcdDamaged(calls, keys, SYSTEM_CLOCK))];
   } finally {
     calls.close();

@@ -26,6 +26,7 @@ import {
   type Socket,
   unixSocket,
 } from "../net/socket.ts";
+import type { HostSpeed } from "../observe/host_condition.ts";
 import { assert } from "../runtime/assert.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
@@ -64,6 +65,7 @@ export interface ForwarderOptions {
   readonly silenceMsMax: number;
   /** Returns the time left until this daemon's drain times out, if it is draining. */
   readonly drainsInMs: () => number | undefined;
+  readonly speed?: () => HostSpeed | undefined;
   /** Called when the active daemon has sent its status, or the link has failed. */
   readonly onChange: () => void;
 }
@@ -170,8 +172,9 @@ export class Forwarder {
 
   /** Sends this daemon's status now. */
   report(): void {
+    const { drainsInMs, speed } = this.#options;
     // The read loop notices a failed link.
-    if (this.#link) writeJson(this.#link, { drainsInMs: this.#options.drainsInMs() }).catch(() => {});
+    if (this.#link) writeJson(this.#link, { drainsInMs: drainsInMs(), speed: speed?.() }).catch(() => {});
   }
 
   /** Closes the link and disconnects all clients. Resolves when the link is closed. */

@@ -11,26 +11,30 @@ import { EtcdElection, type EtcdElectionOptions } from "../store/etcd/election.t
 import { Keys } from "../store/etcd/keys.ts";
 import { EtcdProbe } from "../observe/etcd_probe.ts";
 import { openCluster } from "./etcd_client.ts";
+import { HostMonitor } from "./host_monitor.ts";
 import { ClusterNode, stepDownMsOf } from "./node.ts";
 
 /** The connection to etcd, which the node closes when it stops. */
 export interface EtcdConnection extends Pick<EtcdElectionOptions, "calls" | "sizes"> {
   /** Absent with a simulated etcd, which has no members. */
   readonly probe?: EtcdProbe;
+  readonly monitor?: Pick<HostMonitor, keyof HostMonitor> | undefined;
 }
 
 /** See `ClusterNode.start`. Also rejects if a credential file cannot be read. */
 export async function joinCluster(context: ServiceContext, libc: Libc | undefined): Promise<ClusterNode> {
-  const { config, limits, log } = context;
+  const { config, clock, limits, log } = context;
   const calls = openCluster(config, limits.etcdCallMs, { log, tune: (port) => libc?.tuneSocket(port, 0) });
-  const probe = new EtcdProbe({ ...calls.options, callMs: PROBE_TIMEOUT_MS });
-  return await joinThrough(context, { calls, probe });
+  const key = new Keys(config.etcdPrefix).head;
+  const probe = new EtcdProbe({ ...calls.options, callMs: PROBE_TIMEOUT_MS }, key);
+  const monitor = new HostMonitor({ calls, isManaged: config.etcdManaged !== null, key, clock, log });
+  return await joinThrough(context, { calls, probe, monitor });
 }
 
 /** Like {@link joinCluster}, with a given connection. */
 export async function joinThrough(
   context: ServiceContext,
-  { probe, ...connection }: EtcdConnection,
+  { probe, monitor, ...connection }: EtcdConnection,
 ): Promise<ClusterNode> {
   const { config, clock, limits, log } = context;
   const tls = usesTls(config) ? (await import("../net/certificates.ts")).createPeerCertificate() : undefined;
@@ -38,12 +42,15 @@ export async function joinThrough(
   const stepDownMs = stepDownMsOf(limits.clusterValidityMs);
   const election = new EtcdElection({ ...connection, keys, clock, limits, log, stepDownMs });
   election.resources.use(probe);
+  election.resources.use(monitor);
   const certificateExpires = () =>
     Math.min(context.certificateExpires(), probe?.certificateExpires() ?? Infinity);
-  return await ClusterNode.start({ ...context, certificateExpires }, {
+  const member = monitor && config.etcdManaged ? { memberFault: () => monitor.memberFault } : {};
+  return await ClusterNode.start({ ...context, ...member, certificateExpires }, {
     election,
     peer: peerAddressOf(config),
     tls,
+    monitor,
     readEtcd: probe && (() => probe.read()),
   });
 }

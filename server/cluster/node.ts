@@ -18,7 +18,6 @@
  * @module
  */
 import { createSecureContext } from "node:tls";
-import type { ServerHealth } from "../../client/protocol/messages.ts";
 import type { Transport, TransportEvents } from "../../client/typescript/transport/transport.ts";
 import { ACTIVE_UNPROTECTED } from "../api/compat/original_proxied.ts";
 import { WAIT_SLACK_MS } from "../api/protocol_handler.ts";
@@ -36,6 +35,8 @@ import {
 } from "../net/socket.ts";
 import type { EtcdState } from "../observe/etcd_health.ts";
 import { type ClusterView, PROBE_TIMEOUT_MS } from "../observe/health_monitor.ts";
+import type { HostReport, ServerReport } from "../observe/health_report.ts";
+import type { FastHost } from "../observe/host_condition.ts";
 import { assert } from "../runtime/assert.ts";
 import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
 import { randomString } from "../runtime/random_string.ts";
@@ -53,6 +54,7 @@ import {
 import { JournalDamagedError } from "../store/journal/codec.ts";
 import { Store } from "../store/store.ts";
 import { Forwarder, isLocalRequest } from "./forwarder.ts";
+import type { HostMonitor } from "./host_monitor.ts";
 import { Proxies } from "./proxy.ts";
 import { Standbys } from "./standbys.ts";
 import type { PortKind } from "./wire.ts";
@@ -67,6 +69,8 @@ const SETTLE_MS = 3_000;
 const STEP_DOWN_FRACTION = 0.9;
 /** How long a stopping standby waits for the responses to forwarded HTTP requests, and to its proxies. */
 const RESPONSE_WAIT_MS = 1_000;
+/** How long a slow daemon leaves a takeover to the others. It is limited, because none may be fast. */
+const DEFER_MS = 2_000;
 
 const ACTIVE_SILENT = "the active server is not responding.";
 
@@ -84,6 +88,8 @@ export interface NodeOptions {
   readonly tls?: NonNullable<ActiveDaemon["tls"]> & { readonly key: string } | undefined;
   /** Checks etcd's members for the health report. */
   readonly readEtcd?: (() => Promise<EtcdState>) | undefined;
+  /** Measures this host. The node runs it, and the election disposes of it. */
+  readonly monitor?: Pick<HostMonitor, "speed" | "stalledPeers" | "run" | "moveLeader"> | undefined;
   /** If set, this daemon serves no standby. This is called when one joins, and must stop the daemon. */
   readonly handOver?: (() => void) | undefined;
 }
@@ -124,6 +130,10 @@ export class ClusterNode {
   #role: Role = { name: "standby" };
   /** Why the last poll failed, if it did. */
   #pollFailure: string | undefined;
+  /** When a poll last succeeded. */
+  #polledMs = -Infinity;
+  /** When this daemon last knew of an active one, including itself. */
+  #sawActiveMs = -Infinity;
   #drainEndsMs: number | undefined;
   #isStopping = false;
   /** The peer key of this daemon's last term. */
@@ -165,6 +175,7 @@ export class ClusterNode {
     const node = new ClusterNode(context, options);
     node.#idle = await node.#openIdleService();
     node.#acceptStandbys(node.#listener);
+    if (options.monitor) node.#background(options.monitor.run(() => node.#relieve()));
     const running = node.#run();
     try {
       await Promise.race([running, node.#settle()]);
@@ -364,7 +375,9 @@ export class ClusterNode {
   /** Follows the active daemons until this one has won a term, or stops. */
   async #standBy(daemon: ActiveDaemon): Promise<Term | undefined> {
     const { election } = this.#options;
-    const isEligible = () => this.#drainEndsMs === undefined && !this.#isStopping;
+    const { clock } = this.#context;
+    const isDeferring = () => this.#isSlow && clock.now() < this.#sawActiveMs + DEFER_MS;
+    const isEligible = () => this.#drainEndsMs === undefined && !this.#isStopping && !isDeferring();
     const candidate: Candidate = {
       daemon,
       get isEligible() {
@@ -372,6 +385,7 @@ export class ClusterNode {
       },
       follow: (active) => {
         this.#pollFailure = undefined;
+        this.#polledMs = clock.now();
         this.#follow(active?.key === this.#lastKey ? undefined : active);
         return this.#activeState;
       },
@@ -390,6 +404,25 @@ export class ClusterNode {
       );
     }
     return undefined;
+  }
+
+  get #isSlow(): boolean {
+    return this.#options.monitor?.speed.state === "slow";
+  }
+
+  /** Another daemon's host that is fast, while this one is slow. */
+  get #fasterHost(): FastHost | undefined {
+    if (this.#isStopping || !this.#isSlow) return undefined;
+    return this.#own?.standbys.fastHost ?? this.#forwarder?.status?.fastHost;
+  }
+
+  /** Gives up etcd's leadership and the term if this host is slow and another one is not [P-161]. */
+  async #relieve(): Promise<void> {
+    const faster = this.#fasterHost;
+    if (!faster) return;
+    // The leadership moves first, because a takeover needs several writes.
+    await this.#options.monitor?.moveLeader(faster.member);
+    if (this.#fasterHost && this.#role.name === "active") await this.#role.term.release();
   }
 
   get #activeState(): ActiveState {
@@ -424,7 +457,9 @@ export class ClusterNode {
       },
       silenceMsMax: this.#isLocal ? Infinity : stepDownMsOf(active.validityMs ?? limits.clusterValidityMs),
       drainsInMs: () => this.#drainEndsMs && Math.max(0, this.#drainEndsMs - clock.now()),
+      speed: () => this.#options.monitor?.speed,
       onChange: () => {
+        if (this.#forwarder?.status) this.#sawActiveMs = clock.now();
         if (this.#forwarder?.status?.mustDrain && this.#drainEndsMs === undefined) {
           this.#context.requestDrain();
         }
@@ -450,8 +485,9 @@ export class ClusterNode {
     this.#pollFailure = undefined;
     // A local standby that is frozen still has its clients, who have been promised no time limit.
     const silenceMsMax = this.#isLocal ? Infinity : limits.clusterValidityMs;
-    const { handOver } = this.#options;
-    const standbys = new Standbys({ key, term, clock, log: this.#log, silenceMsMax, handOver });
+    const { handOver, monitor } = this.#options;
+    const speed = () => monitor?.speed;
+    const standbys = new Standbys({ key, term, clock, log: this.#log, silenceMsMax, speed, handOver });
     this.#become({ name: "restoring", term, standbys });
     const listener = this.#listenAt(term.socket);
     const ending = new AbortController();
@@ -463,6 +499,7 @@ export class ClusterNode {
       else if (!this.#isStopping) log.warn("cluster.stepped_down", { term: id, reason });
     } finally {
       term.close();
+      this.#sawActiveMs = clock.now();
       service = this.#activeService;
       this.#become({ name: "standby" });
       ending.abort();
@@ -526,15 +563,25 @@ export class ClusterNode {
     return {
       role: "active",
       hostCount: this.#context.config.etcdManaged?.length,
-      standbys: () => standbys.call("health", null, PROBE_TIMEOUT_MS),
+      standbys: () => reportsOf(standbys),
+      host: () => this.#describeHost(),
       readEtcd: this.#options.readEtcd,
     };
   }
 
   /** A standby that cannot reach the store still forwards its clients, but could not take over. */
-  #describeStandby(): ServerHealth {
+  #describeStandby(): ServerReport {
+    const { clock, limits } = this.#context;
     const server = this.#idle.describeServer();
-    return { ...server, error: server.error ?? this.#pollFailure };
+    // Polls have a short timeout, so single ones fail on every standby when another host slows etcd down.
+    const isCutOff = clock.now() > this.#polledMs + limits.etcdCallMs;
+    const error = server.error ?? (isCutOff ? this.#pollFailure : undefined);
+    return { ...server, error, ...this.#describeHost() };
+  }
+
+  #describeHost(): HostReport {
+    const { speed, stalledPeers } = this.#options.monitor ?? {};
+    return { speed, stalledPeers };
   }
 
   async #openIdleService(): Promise<Service> {
@@ -592,4 +639,14 @@ export class ClusterNode {
     const task: Promise<unknown> = work.catch(this.#context.onBroken).finally(() => this.#tasks.delete(task));
     this.#tasks.add(task);
   }
+}
+
+/** Asks the standbys for their health. One that is too slow to respond is known from its link. */
+async function reportsOf(standbys: Standbys): Promise<ServerReport[]> {
+  const reports = await standbys.call<ServerReport>("health", null, PROBE_TIMEOUT_MS);
+  for (const { name, speed } of standbys.hosts) {
+    const isMissing = !reports.some((report) => report.name === name);
+    if (isMissing && speed?.state === "slow") reports.push({ name, role: "standby", speed });
+  }
+  return reports;
 }

@@ -8,6 +8,7 @@ import { assert } from "../runtime/assert.ts";
 import { constantTimeEqual } from "../runtime/constant_time.ts";
 import type { Connections } from "../net/connections.ts";
 import { closeQuietly, isDisconnect, type Socket, whileIdle } from "../net/socket.ts";
+import type { FastHost, HostSpeed } from "../observe/host_condition.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
 import { within } from "../runtime/within.ts";
@@ -44,6 +45,8 @@ export interface StandbysOptions {
    * its link counts.
    */
   readonly silenceMsMax: number;
+  /** The speed of this daemon's host. */
+  readonly speed: () => HostSpeed | undefined;
   /** See `NodeOptions.handOver`. */
   readonly handOver?: (() => void) | undefined;
 }
@@ -77,6 +80,19 @@ export class Standbys {
   /** Whether a standby could take over. */
   get hasSuccessor(): boolean {
     return this.#links.values().some(({ drainEndsMs }) => drainEndsMs === undefined);
+  }
+
+  /** The standbys that are responding and not draining, with the speed that they have last reported. */
+  get hosts(): { readonly name: string; readonly speed: HostSpeed | undefined }[] {
+    return [...this.#links.values()].filter(({ silentChecks, drainEndsMs }) =>
+      silentChecks <= CALLABLE_SILENT_CHECKS_MAX && drainEndsMs === undefined
+    );
+  }
+
+  /** This daemon's host if it is fast, or else that of a standby that is. */
+  get fastHost(): FastHost | undefined {
+    const speeds = [this.#options.speed(), ...this.hosts.map(({ speed }) => speed)];
+    return speeds.find((speed) => speed?.state === "fast");
   }
 
   /** Starts accepting clients. */
@@ -193,7 +209,8 @@ export class Standbys {
     const { clock } = this.#options;
     for (;;) {
       link.silentChecks = 0;
-      const { drainsInMs } = await reader.nextJson<StandbyStatus>();
+      const { drainsInMs, speed } = await reader.nextJson<StandbyStatus>();
+      link.speed = speed;
       if (drainsInMs === undefined || link.drainEndsMs !== undefined || !this.#service) continue;
       link.drainEndsMs = clock.now() + drainsInMs;
       this.#service.drainStandby(link);
@@ -229,7 +246,7 @@ export class Standbys {
     // Forwarded clients without a grace period would lose their locks in the handover.
     const isServing = !!this.#service && !handOver;
     const status = { isServing, isConfirmed, outage: this.damage ?? outage, isDrained };
-    void link.send({ ...status, mustDrain });
+    void link.send({ ...status, mustDrain, fastHost: this.fastHost });
   }
 }
 
@@ -237,6 +254,7 @@ export class Standbys {
 class StandbyLink implements Standby {
   readonly clients = new Set<ForwardedSocket>();
   drainEndsMs: number | undefined;
+  speed: HostSpeed | undefined;
   mustDrain = false;
   isDrained = false;
   silentChecks = 0;

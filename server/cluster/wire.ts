@@ -18,6 +18,7 @@
  * @module
  */
 import { Buffer } from "node:buffer";
+import type { FastHost, HostSpeed } from "../observe/host_condition.ts";
 import { writeAll } from "../runtime/write_all.ts";
 import { READ_BYTES, type Socket } from "../net/socket.ts";
 
@@ -63,6 +64,8 @@ export interface CallRequest {
 export interface StandbyStatus {
   /** The time left until its drain times out. Absent unless it is draining. */
   readonly drainsInMs?: number | undefined;
+  /** Absent unless the store is etcd. */
+  readonly speed?: HostSpeed | undefined;
 }
 
 /** What the active daemon sends on a link. */
@@ -77,6 +80,8 @@ export interface ActiveStatus {
   readonly mustDrain: boolean;
   /** Whether the draining standby has only clients left that can move to another daemon. */
   readonly isDrained: boolean;
+  /** A host to which a slow one can move etcd's leadership. */
+  readonly fastHost?: FastHost | undefined;
 }
 
 export function writeJson(

@@ -28,6 +28,7 @@ import type { Sessions } from "../session/sessions.ts";
 import { JobStore, type StoredJob } from "./records.ts";
 import { nextAlert, notificationOf } from "./alerts.ts";
 import {
+  CLOCK_SKEW_MS_MAX,
   describeJob,
   expectedStart,
   finishRun,
@@ -55,6 +56,8 @@ export interface JobsOptions {
   readonly log: Log;
   readonly notifier?: Pick<Notifier, "notify"> | undefined;
   readonly watchIntervalMs?: number | undefined;
+  /** Returns this server's name if the other servers disagree with its clock. */
+  readonly serverWithWrongClock?: () => string | undefined;
   /** Runs work that uses the sessions or timers. */
   readonly batch: (work: () => void) => void;
 }
@@ -123,7 +126,18 @@ export class Jobs implements TableObserver {
     this.#options.timers.set(this.#watchTask, Infinity);
   }
 
+  /** Refuses a caller whose clock differs too much, if this server's clock is the suspect [P-164]. */
+  #checkOwnClock({ now = this.#wallMs }: Checked<"jobPeriod" | "startJob">): void {
+    const server = this.#options.serverWithWrongClock?.();
+    if (server === undefined || Math.abs(now - this.#wallMs) <= CLOCK_SKEW_MS_MAX) return;
+    refuse(
+      "STORE_UNAVAILABLE",
+      `Cannot start the job: the clock of server ${server} differs from this host's and from the other servers'. Correct it, or stop that server.`,
+    );
+  }
+
   #period(request: Checked<"jobPeriod">): JobResponse {
+    this.#checkOwnClock(request);
     const { period, now } = readInvocation(request, this.#wallMs);
     return { ...period, wait: Math.min(Math.max(0, period.next - now), WAIT_MS_MAX) };
   }
@@ -131,6 +145,7 @@ export class Jobs implements TableObserver {
   #start(caller: Caller, request: Checked<"startJob">): JobStart {
     const { log, limits: { jobsMax } } = this.#options;
     const holder = this.#requireHolder(caller, request.lock);
+    this.#checkOwnClock(request);
     const { name } = holder;
     const stored = this.records.read(name);
     const { record, start } = startRun(stored, request, holder, this.#wallMs);

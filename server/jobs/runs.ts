@@ -25,7 +25,7 @@ import { type Period, periodAt, readSchedule } from "./schedule.ts";
 
 const RUNS_MAX = 10;
 /** The largest accepted difference between the clocks of a client and its daemon. */
-const CLOCK_SKEW_MS_MAX = 300_000;
+export const CLOCK_SKEW_MS_MAX = 300_000;
 /** A stored time that is further ahead than this cannot be explained by the accepted clock differences. */
 const FUTURE_MS_MAX = 2 * CLOCK_SKEW_MS_MAX;
 /** An application's timer can fire early by a twentieth of the period, up to this. */
@@ -67,7 +67,7 @@ export function readInvocation(request: Omit<Checked<"jobPeriod">, "id" | "op">,
     const direction = skewMs > 0 ? "ahead of" : "behind";
     refuse(
       "BAD_REQUEST",
-      `Cannot start the job: this host's clock is ${minutes} minutes ${direction} the server's. Synchronize the clocks.`,
+      `Cannot start the job: this host's clock is ${minutes} minutes ${direction} the server's. Either may be wrong, so check both.`,
     );
   }
   const invoked = now - waited;

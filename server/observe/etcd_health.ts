@@ -26,6 +26,8 @@ export interface EtcdState {
 export interface EtcdMember {
   readonly name: string;
   readonly isLearner?: boolean;
+  /** Whether it has served a linearizable read in time [P-162]. Only voters with a leader are tested. */
+  readonly isCurrent?: boolean | undefined;
   /** Undefined if the member has no known address. */
   readonly status: EndpointStatus | undefined;
 }
@@ -43,8 +45,19 @@ export interface EtcdIssue {
 
 /** Describes each member, and lists what needs attention. */
 export function assessEtcd(state: EtcdState): { members: EtcdMemberHealth[]; issues: EtcdIssue[] } {
-  const members = state.members.map(describeMember);
+  // If no member serves reads, the cause is probably the leader, and the others are not to blame.
+  const servesReads = state.members.some(({ isCurrent }) => isCurrent);
+  const members = state.members.map((member) => describeMember(member, servesReads));
   const issues = [...clusterIssues(state), ...endpointIssues(state)];
+  if (!servesReads && state.members.some(({ isCurrent }) => isCurrent === false)) {
+    const advice = "check the leader's disk and network";
+    issues.push({
+      check: "members",
+      severity: "degraded",
+      text: "No etcd member serves reads in time",
+      advice,
+    });
+  }
   for (const [index, { name, role, error }] of members.entries()) {
     const { status } = state.members[index]!;
     const subject = `etcd member ${name}`;
@@ -60,9 +73,14 @@ export function assessEtcd(state: EtcdState): { members: EtcdMemberHealth[]; iss
   return { members, issues };
 }
 
-function describeMember({ name, isLearner, status }: EtcdMember): EtcdMemberHealth {
+function describeMember(
+  { name, isLearner, isCurrent, status }: EtcdMember,
+  servesReads: boolean,
+): EtcdMemberHealth {
   const health = describeStatus(status);
-  return { name, ...health, role: isLearner ? "learner" : health.role };
+  if (isLearner) return { name, ...health, role: "learner" };
+  if (isCurrent !== false || !servesReads) return { name, ...health };
+  return { name, ...health, error: health.error ?? "it is behind the leader" };
 }
 
 function describeStatus(status: EndpointStatus | undefined): Omit<EtcdMemberHealth, "name"> {

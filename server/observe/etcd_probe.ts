@@ -19,10 +19,13 @@ interface Probed {
 /** Has one client per endpoint. */
 export class EtcdProbe implements Disposable {
   readonly #options: ClusterOptions;
+  readonly #key: string;
   readonly #clients = new Map<string, GrpcCalls>();
   #isClosed = false;
 
-  constructor(options: ClusterOptions) {
+  /** `key` is one that the etcd user may read. */
+  constructor(options: ClusterOptions, key: string) {
+    this.#key = key;
     this.#options = options;
   }
 
@@ -39,11 +42,16 @@ export class EtcdProbe implements Disposable {
         members: endpoints.map((status) => ({ name: new URL(status.endpoint).host, status })),
       };
     }
-    const members = source.members.map(async (member) => ({
-      name: member.name || member.peerURLs.join(),
-      isLearner: member.isLearner,
-      status: await this.#statusOf(member, endpoints),
-    }));
+    const members = source.members.map(async (member) => {
+      const status = await this.#statusOf(member, endpoints);
+      const isVoting = !member.isLearner && status && "hasLeader" in status && status.hasLeader;
+      return {
+        name: member.name || member.peerURLs.join(),
+        isLearner: member.isLearner,
+        isCurrent: isVoting ? await this.#clients.get(status.endpoint)?.isCurrent(this.#key) : undefined,
+        status,
+      };
+    });
     return { endpoints, members: await Promise.all(members) };
   }
 

@@ -20,10 +20,14 @@ export interface HealthSources {
   readonly isDraining: boolean;
   /** Returns the error that a new connection would get, if any. */
   readonly refusal: () => { readonly message: string } | undefined;
+  /** Set with managed etcd. Returns why this daemon's own member does not work, if that is the case. */
+  readonly memberFault?: (() => string | undefined) | undefined;
 }
 
 /** Runs the readiness checks. */
-export function readinessChecks({ store, isDraining, refusal }: HealthSources): readonly Check[] {
+export function readinessChecks(
+  { store, isDraining, refusal, memberFault }: HealthSources,
+): readonly Check[] {
   return [
     { name: "draining", fault: isDraining ? "the server is shutting down" : undefined },
     { name: "accepting", fault: refusal()?.message },
@@ -32,6 +36,8 @@ export function readinessChecks({ store, isDraining, refusal }: HealthSources): 
       fault: store.available ? undefined : "the store is unavailable",
       warning: store.problem,
     },
+    // Kubernetes counts ready pods to decide whether another one may be evicted [P-163].
+    ...memberFault ? [{ name: "member", fault: memberFault() }] : [],
   ];
 }
 

@@ -4,13 +4,21 @@
  *
  * @module
  */
-import type { Health, ServerHealth } from "../../client/protocol/messages.ts";
+import type { Health } from "../../client/protocol/messages.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Task, Timers } from "../runtime/deadlines.ts";
 import type { Log } from "../runtime/log.ts";
 import type { EtcdState } from "./etcd_health.ts";
 import type { Notifier } from "./notifier.ts";
-import { assessHealth, lastingFindings, missingServers, WINDOW_CHECKS } from "./health_report.ts";
+import {
+  assessHealth,
+  type HostReport,
+  lastingFindings,
+  missingServers,
+  type ServerReport,
+  WINDOW_CHECKS,
+  wrongClocks,
+} from "./health_report.ts";
 
 /** A daemon or etcd member that takes longer to respond counts as down. */
 export const PROBE_TIMEOUT_MS = 1_500;
@@ -23,7 +31,8 @@ export type ClusterView =
     /** See `Observation`. */
     readonly hostCount: number | undefined;
     /** Resolves to the standbys that respond. */
-    standbys(): Promise<readonly ServerHealth[]>;
+    standbys(): Promise<readonly ServerReport[]>;
+    host(): HostReport;
     /** Undefined on a directory. */
     readonly readEtcd: (() => Promise<EtcdState>) | undefined;
   }
@@ -35,7 +44,7 @@ export type ClusterView =
 
 export interface HealthMonitorOptions {
   /** Describes this daemon. */
-  readonly self: () => ServerHealth;
+  readonly self: () => ServerReport;
   readonly cluster: ClusterView | undefined;
   /** A map of the store, so that the known `servers` and the `announced` findings survive a failover. */
   readonly saved: Map<string, readonly string[]>;
@@ -60,6 +69,8 @@ export class HealthMonitor {
   /** The findings of the last periodic checks. */
   #recent: (readonly string[])[] = [];
   #isStopped = false;
+  /** Whether the last check found that this server's clock may be wrong. */
+  isClockWrong = false;
 
   constructor(options: HealthMonitorOptions) {
     this.#options = options;
@@ -98,10 +109,11 @@ export class HealthMonitor {
   async #check(): Promise<Health> {
     const { self, cluster, saved, clock } = this.#options;
     const wallMs = clock.wallMs();
-    const servers = [self()];
-    if (cluster?.role !== "active") return assessHealth({ servers, wallMs });
+    if (cluster?.role !== "active") return assessHealth({ servers: [self()], wallMs });
+    const own = { ...self(), ...cluster.host() };
     const [standbys, etcd] = await Promise.all([cluster.standbys(), cluster.readEtcd?.()]);
-    servers.push(...standbys);
+    const servers: ServerReport[] = [own, ...standbys];
+    this.isClockWrong = wrongClocks(servers).includes(own);
     const missing = missingServers(saved.get("servers") ?? [], servers.map(({ name }) => name));
     for (const name of missing) servers.push({ name, role: "down" });
     this.#save("servers", servers.map(({ name }) => name));

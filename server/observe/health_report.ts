@@ -5,14 +5,30 @@
  */
 import type { EtcdMemberHealth, Health, ServerHealth } from "../../client/protocol/messages.ts";
 import { assessEtcd, type EtcdState } from "./etcd_health.ts";
+import type { HostSpeed } from "./host_condition.ts";
 
+/** Far more than the time between the reports of one check. */
+const CLOCK_DIFFERENCE_MS_MAX = 10_000;
 const CERTIFICATE_WARNING_MS = 14 * 24 * 3_600_000;
 /** How many recent checks decide on a notification, and how many of them must have a finding. */
 export const WINDOW_CHECKS = 6;
 const CONFIRMING_CHECKS = 4;
 
+/** What `HostMonitor` has found. Empty on a directory. */
+export interface HostReport {
+  readonly speed?: HostSpeed | undefined;
+  readonly stalledPeers?: readonly string[] | undefined;
+}
+
+/** What a daemon reports about itself. The additional fields are only compared between daemons. */
+export interface ServerReport extends ServerHealth, HostReport {
+  readonly wallMs?: number;
+  /** See `Authenticator.fingerprint`. */
+  readonly accessKeys?: string;
+}
+
 export interface Observation {
-  readonly servers: readonly ServerHealth[];
+  readonly servers: readonly ServerReport[];
   /** Undefined without etcd. */
   readonly etcd?: EtcdState | undefined;
   /** With managed etcd, the number of hosts. It reveals a daemon that has never reached the active one. */
@@ -21,9 +37,13 @@ export interface Observation {
 }
 
 /** Findings are compared between checks, so their texts contain no figures that keep changing. */
-export function assessHealth({ servers, etcd, hostCount = 0, wallMs }: Observation): Health {
-  const problems: string[] = [];
+export function assessHealth({ servers: reports, etcd, hostCount = 0, wallMs }: Observation): Health {
+  const problems = differences(reports);
   const warnings: string[] = [];
+  // If every host is slow, none is to blame, and stopping one makes nothing worse.
+  const isAllSlow = reports.every(({ speed }) => speed?.state === "slow");
+  if (isAllSlow) warnings.push("Every server has a slow disk or network.");
+  const servers = reports.map((report) => describeServer(report, isAllSlow));
   if (servers.length < hostCount) {
     problems.push(`Only ${servers.length} of ${hostCount} servers have joined the cluster.`);
   }
@@ -37,6 +57,7 @@ export function assessHealth({ servers, etcd, hostCount = 0, wallMs }: Observati
   }
   const { members, issues } = etcd ? assessEtcd(etcd) : { members: [], issues: [] };
   for (const { severity, text } of issues) (severity === "warning" ? warnings : problems).push(`${text}.`);
+  problems.push(...stalledConnections(reports, etcd));
   const byName = (one: { name: string }, other: { name: string }) => one.name.localeCompare(other.name);
   return {
     state: problems.length > 0 ? "degraded" : "healthy",
@@ -46,6 +67,48 @@ export function assessHealth({ servers, etcd, hostCount = 0, wallMs }: Observati
     servers: servers.toSorted(byName),
     etcdMembers: members.toSorted(byName),
   };
+}
+
+function describeServer(report: ServerReport, isAllSlow: boolean): ServerHealth {
+  const { wallMs: _wallMs, accessKeys: _accessKeys, stalledPeers: _stalledPeers, speed, ...server } = report;
+  return speed?.state === "slow" && !isAllSlow ? { ...server, error: `its ${speed.part} is slow.` } : server;
+}
+
+/** Two members that work only through the leader would have no quorum without it [P-162]. */
+function stalledConnections(servers: readonly ServerReport[], etcd: EtcdState | undefined): string[] {
+  // A member that is down is reported as such, and is not the fault of those that cannot reach it.
+  const working = etcd?.members.filter(({ status }) => status && "hasLeader" in status && status.hasLeader) ??
+    [];
+  return working.flatMap(({ name, status }) =>
+    servers.filter(({ stalledPeers }) => stalledPeers?.includes(status!.endpoint)).map((server) =>
+      `The connection from server ${server.name} to etcd member ${name} was interrupted, and may not have recovered.`
+    )
+  );
+}
+
+/** Describes what must be the same on all servers, but is not [P-164]. */
+function differences(servers: readonly ServerReport[]): string[] {
+  const problems = wrongClocks(servers).map(({ name }) =>
+    `The clock of server ${name} differs from the others by over ${CLOCK_DIFFERENCE_MS_MAX / 1_000} s.`
+  );
+  const active = servers.find(({ role }) => role === "active");
+  for (const { name, accessKeys } of servers) {
+    if (!active || accessKeys === undefined || accessKeys === active.accessKeys) continue;
+    problems.push(
+      `The access keys of server ${name} differ from those of the active server, ${active.name}.`,
+    );
+  }
+  return problems;
+}
+
+/** Returns the servers whose clock no majority agrees with. Of two that differ, either may be wrong. */
+export function wrongClocks(servers: readonly ServerReport[]): ServerReport[] {
+  const times = servers.flatMap(({ wallMs }) => wallMs ?? []);
+  return servers.filter(({ wallMs }) => {
+    if (wallMs === undefined) return false;
+    const agreeing = times.filter((otherMs) => Math.abs(otherMs - wallMs) <= CLOCK_DIFFERENCE_MS_MAX);
+    return agreeing.length <= times.length / 2;
+  });
 }
 
 /** Whether a daemon or etcd member can be relied on. */

@@ -147,6 +147,34 @@ export class GrpcCalls implements EtcdCalls {
     });
   }
 
+  /**
+   * Whether the member in use serves a linearizable read. For that, it must exchange messages with the
+   * leader, and have applied everything that is committed.
+   */
+  async isCurrent(key: string): Promise<boolean> {
+    const channel = this.#endpoints.current;
+    try {
+      await this.#endpoints.callAuthenticated((options) =>
+        channel.call(KV.method.range, rangeInit({ key }), options)
+      );
+      return true;
+    } catch (error) {
+      // A wrong password says nothing about the member, and is reported by the daemon that has it.
+      return toEtcdFault(error, channel.url).reason === "denied";
+    }
+  }
+
+  /** Asks the member in use, which must be the leader, to transfer the leadership to the member `id`. */
+  async moveLeader(id: string): Promise<void> {
+    const request = { targetID: BigInt(`0x${id}`) };
+    await this.#call((channel, options) => channel.call(Maintenance.method.moveLeader, request, options));
+  }
+
+  /** Sends the next calls to the first endpoint again. Calls in flight are unaffected. */
+  useFirstEndpoint(): void {
+    this.#endpoints.useFirst();
+  }
+
   /** Whether a user is configured but etcd had authentication disabled at the last login. */
   get isUserIgnored(): boolean {
     return this.#endpoints.isUserIgnored;
@@ -295,6 +323,10 @@ class Endpoints {
     if (failed !== this.current) return;
     this.#index = (this.#index + 1) % this.all.length;
     failed.disconnect();
+  }
+
+  useFirst(): void {
+    this.#index = 0;
   }
 
   /** Logs in if a user is configured and there is no token yet. `force` discards the current token. */

@@ -174,7 +174,8 @@ export function steppingClock(): Clock & Disposable {
   return { now: () => nowMs, wallMs: () => startMs + nowMs, [Symbol.dispose]: () => clearInterval(timer) };
 }
 
-export interface FakeClusterOptions extends Partial<DaemonOptions>, Pick<EtcdConnection, "sizes"> {
+export interface FakeClusterOptions
+  extends Partial<DaemonOptions>, Pick<EtcdConnection, "sizes" | "monitor"> {
   readonly flags?: readonly string[];
   readonly etcd?: FakeEtcd;
   /** Identifies the daemon to {@link FakeEtcd.faultFor}. */
@@ -183,11 +184,11 @@ export interface FakeClusterOptions extends Partial<DaemonOptions>, Pick<EtcdCon
 
 /** Starts a daemon on a fake etcd. The first one becomes active, and the others are standbys. */
 export function startOnEtcd(
-  { flags = [], etcd = new FakeEtcd(), name, sizes, ...options }: FakeClusterOptions = {},
+  { flags = [], etcd = new FakeEtcd(), name, sizes, monitor, ...options }: FakeClusterOptions = {},
 ): Promise<StartedDaemon> {
   return startOne("", ["--etcd", "http://127.0.0.1:1", ...flags], {
     ...options,
-    joinCluster: (context) => joinThrough(context, { calls: etcd.calls(name), sizes }),
+    joinCluster: (context) => joinThrough(context, { calls: etcd.calls(name), sizes, monitor }),
   });
 }
 

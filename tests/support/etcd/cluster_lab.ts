@@ -21,7 +21,10 @@ const SERVERS = ["lock1", "lock2", "lock3"];
 
 /** A machine with a daemon and its etcd member. */
 export interface LabHost {
+  readonly name: string;
   readonly space: NetNamespace;
+  /** Runs a script as root on the host, and returns its exit code and output. */
+  run(script: string): ReturnType<Machines["run"]>;
   /** Runs `systemctl ACTION distrilock`, and returns the output. */
   systemctl(action: string): Promise<string>;
 }
@@ -32,7 +35,9 @@ export class ClusterLab extends AsyncDisposableStack {
   readonly secrets = `${this.directory}/project/secrets`;
   readonly #machines = this.use(new Machines(this.directory, SERVERS, ["app1"]));
   readonly hosts: readonly LabHost[] = SERVERS.map((name) => ({
+    name,
     space: this.#machines.network(name),
+    run: (script) => this.#machines.run(`ssh root@${name} sh -e <<'SCRIPT'\n${script}\nSCRIPT`),
     systemctl: (action) => this.#machines.must(`ssh root@${name} systemctl ${action} distrilock`),
   }));
   readonly #ports = freePorts(2);
@@ -65,6 +70,11 @@ export class ClusterLab extends AsyncDisposableStack {
     Deno.writeTextFileSync(`${this.directory}/haproxy.cfg`, `global\n  maxconn 500\n${config}`);
     this.spawn(["haproxy", "-db", "-q", "-f", `${this.directory}/haproxy.cfg`]);
     await this.untilHealthy();
+  }
+
+  /** Runs a script where `secrets/` is, with the admin key. Requires success, and returns the output. */
+  administer(script: string): Promise<string> {
+    return this.#machines.must(`export DISTRILOCK_CLIENT_CONFIG=secrets/clients/admin.json\n${script}`);
   }
 
   /** Starts a program with the client's config file. Any `servers` override those in the file. */
@@ -119,15 +129,20 @@ export class ClusterLab extends AsyncDisposableStack {
     }
   }
 
-  /** Makes the active daemon's member the etcd leader, and returns their host. */
-  async colocateLeaders(): Promise<LabHost> {
-    const active = await eventually("a daemon is active", async () => {
+  /** Resolves to the host of the active daemon. */
+  activeHost(): Promise<LabHost> {
+    return eventually("a daemon is active", async () => {
       for (const host of this.hosts) {
         const { text } = await this.request("GET /metrics", { base: `https://${host.space.host}:13124` });
         if (text.includes("\ndistrilock_active 1")) return host;
       }
       return undefined;
     });
+  }
+
+  /** Makes the active daemon's member the etcd leader, and returns their host. */
+  async colocateLeaders(): Promise<LabHost> {
+    const active = await this.activeHost();
     const files = `${this.secrets}/servers/${active.space.host}`;
     const urlOf = ({ space }: LabHost) => `https://${space.host}:2379`;
     moveLeader(this.hosts.map(urlOf), urlOf(active), [

@@ -54,7 +54,7 @@ Deno.test({
       return false;
     }
   });
-  using probe = new EtcdProbe(calls.options);
+  using probe = new EtcdProbe(calls.options, "key");
   const { endpoints } = await probe.read();
   deepEqual(endpoints.map((status) => "fault" in status), [true, false, false]);
   await rejects(

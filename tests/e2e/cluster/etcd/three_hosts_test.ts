@@ -1,10 +1,10 @@
 /**
  * Every kind of holder, with default options, keeps its lock through the loss of the host that has both the
- * active daemon and the etcd leader.
+ * active daemon and the etcd leader, and while that host is slow.
  *
  * @module
  */
-import { deepEqual, equal, ok } from "node:assert/strict";
+import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Client, connect, LockError } from "../../../../client/mod.ts";
@@ -16,12 +16,16 @@ import { NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
 import { NO_ETCDCTL } from "../../../support/etcd/etcd_operator.ts";
 import { eventually, within } from "../../../support/eventually.ts";
 import { checkHistory, type Hold } from "../../../support/model/history.ts";
+import type { Health } from "../../../../client/protocol/messages.ts";
 import { NO_MACHINES } from "../../../support/machines.ts";
+import { slowDisk, slowNetwork } from "../../../support/faults/slow_host.ts";
 import { hasTool } from "../../../support/tools.ts";
 import { runProgram } from "../../../clients/typescript/runtimes/toolbox.ts";
 
 /** Longer than the default grace period, so that no holder survives by waiting for the host to return. */
 const FAULT_MS = 12_000;
+/** Longer than the default grace period. */
+const SLOW_MS = 35_000;
 /** Each holder keeps its lock until this file exists, and exits with 0 if it has not lost the lock. */
 const DONE = "done";
 const WAIT_UNTIL_DONE = `until [ -e ${DONE} ]; do sleep 0.2; done`;
@@ -70,7 +74,90 @@ const FAULTS: Record<string, (host: LabHost, lab: ClusterLab) => Promise<void>> 
     await sleep(FAULT_MS);
     space.heal();
   },
+  async "[P-161] a slow disk"(host, lab) {
+    await using _fault = slowDisk(host.space, 700);
+    await Promise.all([expectRelief(host, lab, "disk"), sleep(SLOW_MS)]);
+  },
+  async "[P-161] a slow network"(host, lab) {
+    await using _fault = slowNetwork(host.space, 600);
+    await Promise.all([expectRelief(host, lab, "network"), sleep(SLOW_MS)]);
+  },
+  "[P-161] slow disks on all hosts": (_host, lab) => expectNoFlapping(lab, (space) => slowDisk(space, 700)),
+  "[P-161] slow networks on all hosts": (_host, lab) =>
+    expectNoFlapping(lab, (space) => slowNetwork(space, 300)),
+  async "[P-162] a server stops as soon as the check passes after a long partition"(host, lab) {
+    host.space.cut();
+    await sleep(32_000);
+    host.space.heal();
+    const isReported = async () => /was interrupted/.test((await host.run("distrilock status")).output);
+    await eventually("the interruption is reported", isReported, 30_000);
+    await untilCheckPasses(host);
+    // The host that was cut off now needs its connections to the one that is not the leader.
+    const { etcdMembers } = await healthAt(host);
+    const leader = etcdMembers.find(({ role }) => role === "leader")!;
+    const stopped = lab.hosts.find(({ space }) => leader.name.startsWith(`${space.host}:`))!;
+    await stopped.systemctl("stop");
+    const { code, errors } = await host.run("timeout 8 distrilock lock other -- true");
+    await stopped.systemctl("start");
+    equal(code, 0, errors);
+  },
+  async "[P-163] a member in a crash loop"(host, lab) {
+    const readiness = async ({ space }: LabHost) =>
+      await lab.request("GET /readyz", { base: `https://${space.host}:13124` });
+    for (let crashes = 0; crashes < 3; crashes++) {
+      await host.run("until pkill -KILL -x etcd; do sleep 0.1; done");
+      await sleep(1_500);
+    }
+    await eventually("the member runs again", async () => (await host.run("pgrep -x etcd")).code === 0);
+    match((await readiness(host)).text, /^\[-\]member failed/m);
+    for (const other of lab.hosts.filter((other) => other !== host)) {
+      equal((await readiness(other)).status, 200);
+    }
+  },
 };
+
+async function healthAt(host: LabHost): Promise<Health> {
+  const { code, output, errors } = await host.run("distrilock status -o json");
+  equal(code, 0, errors);
+  return JSON.parse(output).health;
+}
+
+async function untilCheckPasses(host: LabHost): Promise<void> {
+  const { code } = await host.run("timeout 90 sh -c 'until distrilock status --check; do sleep 1; done'");
+  equal(code, 0, "status --check passes");
+}
+
+/** Resolves to the log lines about takeovers and moves of etcd's leadership. */
+function roleChanges(lab: ClusterLab): Promise<string[]> {
+  const script = "journalctl -u distrilock -o cat | grep -E 'cluster.active\"|etcd.leader_moved'";
+  return Promise.all(lab.hosts.map(async (host) => (await host.run(script)).output));
+}
+
+/** Slows every host down, and checks that no role moves, either then or when the hosts recover. */
+async function expectNoFlapping(
+  lab: ClusterLab,
+  slowDown: (space: LabHost["space"]) => AsyncDisposable,
+): Promise<void> {
+  const before = await roleChanges(lab);
+  {
+    await using faults = new AsyncDisposableStack();
+    for (const { space } of lab.hosts) faults.use(slowDown(space));
+    await sleep(20_000);
+  }
+  await sleep(5_000);
+  deepEqual(await roleChanges(lab), before);
+}
+
+/** Checks that a slow host has lost both of its roles, and that only it is blamed. */
+async function expectRelief(slow: LabHost, lab: ClusterLab, part: string): Promise<void> {
+  await sleep(SLOW_MS - 12_000);
+  const { problems, servers, etcdMembers } = await healthAt(lab.hosts.find((host) => host !== slow)!);
+  const isAboutSlowHost = (text: string) => text.includes(slow.name) || text.includes(`${slow.space.host}:`);
+  ok(problems.includes(`Server ${slow.name}: its ${part} is slow.`), problems.join("\n"));
+  deepEqual(problems.filter((text) => !isAboutSlowHost(text)), []);
+  equal(servers.find(({ name }) => name === slow.name)?.role, "standby");
+  ok(!isAboutSlowHost(etcdMembers.find(({ role }) => role === "leader")!.name));
+}
 
 /** Starts the holders. Each promise resolves to an exit code. The keys are the names of their locks. */
 async function startHolders(lab: ClusterLab): Promise<Map<string, Promise<number>>> {
@@ -138,7 +225,7 @@ async function contend(client: Client, holds: Hold[], signal: AbortSignal): Prom
   }
 }
 
-const hasTools = hasTool("haproxy") && hasTool("tofu");
+const hasTools = hasTool("haproxy") && hasTool("tofu") && hasTool("strace");
 
 Deno.test({
   name: "[I-1] [I-6] [I-18] [I-20] holders keep their locks when a cluster behind HAProxy loses a host",

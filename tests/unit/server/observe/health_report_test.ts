@@ -1,5 +1,10 @@
 import { deepEqual, equal } from "node:assert/strict";
-import { assessHealth, lastingFindings, missingServers } from "../../../../server/observe/health_report.ts";
+import {
+  assessHealth,
+  lastingFindings,
+  missingServers,
+  type ServerReport,
+} from "../../../../server/observe/health_report.ts";
 import { DOWN, etcdState, HIDDEN } from "../../../support/etcd/etcd_state.ts";
 
 const DAY_MS = 86_400_000;
@@ -68,4 +73,50 @@ Deno.test("a host whose etcd member recovers before its server causes no second 
   deepEqual(lastingFindings(announced, [["server"], [], [], [], [], []]), announced);
   deepEqual(lastingFindings(announced, Array(6).fill([])), []);
   deepEqual(lastingFindings(announced, Array(6).fill(["server"])), ["server"]);
+});
+
+const SLOW = { state: "slow", part: "disk" } as const;
+
+/** Assesses the servers a, b and so on, of which the first is active. */
+function assessServers(differences: Partial<ServerReport>[], etcd = etcdState({}, {}, {})) {
+  const servers = differences.map((difference, index): ServerReport => ({
+    name: "abc"[index]!,
+    role: index === 0 ? "active" : "standby",
+    ...difference,
+  }));
+  return assessHealth({ servers, etcd, wallMs: 0 });
+}
+
+Deno.test("[P-161] one slow server is a problem, and all being slow is a warning", () => {
+  deepEqual(assessServers([{}, { speed: SLOW }, {}]).problems, ["Server b: its disk is slow."]);
+  const { problems, warnings } = assessServers([{ speed: SLOW }, { speed: SLOW }]);
+  deepEqual(problems, []);
+  deepEqual(warnings, ["Every server has a slow disk or network."]);
+});
+
+Deno.test("[P-162] a member that serves no read is blamed only if another one does", () => {
+  const problemsWith = (...reads: boolean[]) => {
+    const { endpoints, members } = etcdState({}, {}, {});
+    const tested = members.map((member, index) => ({ ...member, isCurrent: reads[index] }));
+    return assessServers([{}], { endpoints, members: tested }).problems;
+  };
+  deepEqual(problemsWith(true, true, true), []);
+  deepEqual(problemsWith(true, false, true), ["etcd member m1 reports: it is behind the leader."]);
+  deepEqual(problemsWith(false, false, false), ["No etcd member serves reads in time."]);
+});
+
+Deno.test("[P-162] a stalled connection is a problem, unless its member is down anyway", () => {
+  const servers = [{}, { stalledPeers: ["http://m2:2379"] }];
+  deepEqual(assessServers(servers).problems, [
+    "The connection from server b to etcd member m2 was interrupted, and may not have recovered.",
+  ]);
+  deepEqual(assessServers(servers, etcdState({}, {}, DOWN)).problems, ["etcd member m2 is down."]);
+});
+
+Deno.test("[P-164] the clock that disagrees with the majority is named, or both of two", () => {
+  const named = (...times: number[]) =>
+    assessServers(times.map((wallMs) => ({ wallMs }))).problems.map((text) => text.split(" ")[4]);
+  deepEqual(named(0, 9_000, 1_000), []);
+  deepEqual(named(600_000, 0, 0), ["a"]);
+  deepEqual(named(0, 600_000), ["a", "b"]);
 });

@@ -1,0 +1,178 @@
+/**
+ * Measures this host's network, and the disk of its managed etcd member, about once a second. It has its own
+ * connections, so that a call that times out cannot disturb the journal.
+ *
+ * @module
+ */
+import { setTimeout as sleep } from "node:timers/promises";
+import {
+  HostCondition,
+  type HostSample,
+  type HostSpeed,
+  PeerPath,
+  SLOW_MS,
+} from "../observe/host_condition.ts";
+import type { Clock } from "../runtime/clock.ts";
+import type { Log } from "../runtime/log.ts";
+import { EtcdFault } from "../store/etcd/calls.ts";
+import { type ClusterOptions, GrpcCalls } from "../store/etcd/grpc_calls.ts";
+import { type MemberMetrics, readMemberMetrics } from "../store/etcd/member_metrics.ts";
+
+const INTERVAL_MS = 1_000;
+/** Long enough to set up a TLS connection on a slow network. */
+const CALL_MS = 4_000;
+/** Metrics are expensive for etcd to render, so they are read only for this long after a slow read. */
+const SUSPICION_MS = 10_000;
+
+export interface HostMonitorOptions {
+  /** The journal's client. With managed etcd, its first endpoint is this host's member. */
+  readonly calls: GrpcCalls;
+  readonly isManaged: boolean;
+  /** A key that this daemon may read. */
+  readonly key: string;
+  readonly clock: Clock;
+  readonly log: Log;
+}
+
+export class HostMonitor implements Disposable {
+  readonly #options: HostMonitorOptions;
+  readonly #condition = new HostCondition();
+  /** One per endpoint. */
+  readonly #clients: readonly GrpcCalls[];
+  readonly #paths: readonly PeerPath[];
+  /** The client of the managed member. */
+  readonly #own: GrpcCalls | undefined;
+  readonly #closed = new AbortController();
+  #slowReadMs = -Infinity;
+  #disk: { readonly metrics: MemberMetrics; readonly averageMs: number | undefined } | undefined;
+
+  constructor(options: HostMonitorOptions) {
+    this.#options = options;
+    const cluster: ClusterOptions = { ...options.calls.options, callMs: CALL_MS };
+    this.#clients = cluster.endpoints.map((url) => new GrpcCalls({ ...cluster, endpoints: [url] }));
+    this.#paths = cluster.endpoints.map(() => new PeerPath());
+    this.#own = options.isManaged ? this.#clients[0] : undefined;
+  }
+
+  get speed(): HostSpeed {
+    return this.#condition.speed(this.#options.clock.now());
+  }
+
+  /** See `HostCondition.memberFault`. Undefined with an external etcd. */
+  get memberFault(): string | undefined {
+    return this.#own && this.#condition.memberFault(this.#options.clock.now());
+  }
+
+  /** The endpoints of the members to which the managed member's connections may be stalled. */
+  get stalledPeers(): string[] {
+    const { calls, clock, isManaged } = this.#options;
+    if (!isManaged) return [];
+    return calls.options.endpoints.filter((_, index) =>
+      index > 0 && this.#paths[index]!.mayBeStalled(clock.now())
+    );
+  }
+
+  /** Measures until disposed, and awaits `onSample` after each round. */
+  async run(onSample: () => Promise<void>): Promise<void> {
+    const { calls, clock, log } = this.#options;
+    const { signal } = this.#closed;
+    while (!signal.aborted) {
+      const nextMs = clock.now() + INTERVAL_MS;
+      const wasSlow = this.speed.state === "slow";
+      const sample = await this.#measure();
+      if (signal.aborted) return;
+      this.#condition.add(sample, clock.now());
+      const { speed } = this;
+      if (speed.state === "slow" && !wasSlow) log.warn("cluster.host_slow", { part: speed.part });
+      // After a timeout, the journal's client may have settled on the member of a slow host.
+      if (sample.member?.hasRead && speed.state === "fast") calls.useFirstEndpoint();
+      await onSample();
+      await sleep(Math.max(0, nextMs - clock.now()), undefined, { signal }).catch(() => {});
+    }
+  }
+
+  /** If the managed member is etcd's leader, asks it to transfer the leadership to another member. */
+  async moveLeader(member: string | undefined): Promise<void> {
+    if (!this.#own || member === undefined) return;
+    const { log } = this.#options;
+    const status = await this.#own.status();
+    if (!("isLeader" in status && status.isLeader)) return;
+    try {
+      await this.#own.moveLeader(member);
+      log.info("etcd.leader_moved", { member });
+    } catch (error) {
+      if (!(error instanceof EtcdFault)) throw error;
+      log.warn("etcd.call_failed", { error: error.message });
+    }
+  }
+
+  [Symbol.dispose](): void {
+    this.#closed.abort();
+    for (const client of this.#clients) client.close();
+  }
+
+  async #measure(): Promise<HostSample> {
+    const own = this.#own;
+    if (!own) return { networkMs: await this.#measureNetwork(), diskMs: 0 };
+    const [networkMs, diskMs, status, hasRead] = await Promise.all([
+      this.#measureNetwork(),
+      this.#measureDisk(own),
+      own.status(),
+      this.#read(own),
+    ]);
+    return { networkMs, diskMs, member: { id: "fault" in status ? undefined : status.memberId, hasRead } };
+  }
+
+  /** Resolves to the time until a majority of the endpoints has served a call that needs no other member. */
+  async #measureNetwork(): Promise<number | undefined> {
+    const { clock } = this.#options;
+    const sentMs = clock.now();
+    const majority = Promise.withResolvers<number>();
+    let responses = 0;
+    const calls = this.#clients.map(async (client, index) => {
+      const path = this.#paths[index]!;
+      try {
+        await client.members();
+        path.onResponse(clock.now());
+        if (++responses > this.#clients.length / 2) majority.resolve(clock.now() - sentMs);
+      } catch (error) {
+        if (!(error instanceof EtcdFault)) throw error;
+        if (isRefused(error)) path.onRefused();
+        else if (error.ambiguous) path.onFailure(sentMs);
+      }
+    });
+    return await Promise.race([majority.promise, Promise.all(calls).then(() => undefined)]);
+  }
+
+  /** A member with a slow disk serves reads late, because it applies the active daemon's heartbeats late. */
+  async #read(own: GrpcCalls): Promise<boolean> {
+    const { clock, key } = this.#options;
+    const sentMs = clock.now();
+    const hasRead = await own.isCurrent(key);
+    if (clock.now() - sentMs > SLOW_MS / 2) this.#slowReadMs = clock.now();
+    return hasRead;
+  }
+
+  /** Resolves to the average time of the member's latest fsyncs, or to 0 if nothing suggests a slow disk. */
+  async #measureDisk({ options }: GrpcCalls): Promise<number | undefined> {
+    const before = this.#disk;
+    this.#disk = undefined;
+    if (this.#options.clock.now() > this.#slowReadMs + SUSPICION_MS) return 0;
+    const metrics = await readMemberMetrics(options.endpoints[0]!, options);
+    if (!metrics) return undefined;
+    let averageMs = before?.averageMs;
+    if (before && metrics.syncCount > before.metrics.syncCount) {
+      averageMs = (metrics.syncMs - before.metrics.syncMs) / (metrics.syncCount - before.metrics.syncCount);
+    }
+    this.#disk = { metrics, averageMs };
+    return averageMs;
+  }
+}
+
+/** Whether an error was caused by a refused connection. */
+export function isRefused(error: unknown): boolean {
+  if (!(error instanceof Error)) return false;
+  return error instanceof Deno.errors.ConnectionRefused ||
+    ("code" in error && error.code === "ECONNREFUSED") ||
+    isRefused(error.cause);
+}

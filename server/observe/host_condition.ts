@@ -1,0 +1,110 @@
+/**
+ * Decides from a daemon's own measurements whether its host is slow [P-161], and whether its managed etcd
+ * member works [P-162] [P-163]. Pure. See `docs/internals/design/cluster.md#slow-hosts`.
+ *
+ * @module
+ */
+
+/** A host is slow if an fsync, or a round trip to a majority of etcd's members, takes longer. */
+export const SLOW_MS = 250;
+/** How many consecutive samples must agree. Hosts that slow down together then never look different. */
+const AGREEING_SAMPLES = 3;
+/** Longer than an etcd election, during which no member serves reads. */
+const READ_GAP_MS_MAX = 5_000;
+/** Longer than the backoff before a restart, so that a member in a crash loop never counts as working. */
+const CRASH_MEMORY_MS = 8_000;
+/** The longest time between two TCP retransmissions on Linux (`TCP_RTO_MAX`). */
+const RETRANSMISSION_MS_MAX = 120_000;
+
+export type SlowPart = "disk" | "network";
+
+/** What a daemon knows about its host. `member` is the id of its managed etcd member. */
+export type HostSpeed =
+  | FastHost
+  | { readonly state: "slow"; readonly part: SlowPart }
+  | { readonly state: "unknown" };
+
+export interface FastHost {
+  readonly state: "fast";
+  readonly member?: string | undefined;
+}
+
+/** One round of measurements. A time is undefined if it could not be measured. */
+export interface HostSample {
+  readonly networkMs: number | undefined;
+  readonly diskMs: number | undefined;
+  /** Absent with an external etcd. `id` is undefined if the member did not respond. */
+  readonly member?: { readonly id: string | undefined; readonly hasRead: boolean } | undefined;
+}
+
+export class HostCondition {
+  #samples: readonly HostSample[] = [];
+  /** When the managed member last served a read, and when it last failed to respond after that. */
+  #readMs = -Infinity;
+  #downMs = -Infinity;
+
+  add(sample: HostSample, nowMs: number): void {
+    this.#samples = [...this.#samples, sample].slice(-AGREEING_SAMPLES);
+    if (!sample.member) return;
+    if (sample.member.hasRead) this.#readMs = nowMs;
+    if (sample.member.id === undefined && this.#readMs > -Infinity) this.#downMs = nowMs;
+  }
+
+  speed(nowMs: number): HostSpeed {
+    const samples = this.#samples;
+    if (samples.length < AGREEING_SAMPLES) return { state: "unknown" };
+    if (samples.every(({ networkMs = 0 }) => networkMs > SLOW_MS)) return { state: "slow", part: "network" };
+    if (samples.every(({ diskMs = 0 }) => diskMs > SLOW_MS)) return { state: "slow", part: "disk" };
+    const { member } = samples.at(-1)!;
+    if (member && this.memberFault(nowMs) !== undefined) return { state: "unknown" };
+    const isFast = samples.every(({ networkMs = Infinity, diskMs = Infinity }) =>
+      Math.max(networkMs, diskMs) <= SLOW_MS
+    );
+    return isFast ? { state: "fast", member: member?.id } : { state: "unknown" };
+  }
+
+  /** Returns why the managed member does not count towards etcd's quorum, if that is the case. */
+  memberFault(nowMs: number): string | undefined {
+    if (nowMs < this.#downMs + CRASH_MEMORY_MS) return "this server's etcd member is down, or just was";
+    if (nowMs > this.#readMs + READ_GAP_MS_MAX) {
+      return "this server's etcd member is behind, or has no leader";
+    }
+    return undefined;
+  }
+}
+
+/**
+ * Whether etcd's connections to another host can be trusted.
+ *
+ * etcd keeps its connections through a partition, and lists them as active. Afterwards, each stays stalled
+ * until its next TCP retransmission. The interval doubles each time, so that can take as long again as the
+ * partition.
+ */
+export class PeerPath {
+  #hasResponded = false;
+  #failingSinceMs: number | undefined;
+  #stalledUntilMs = -Infinity;
+
+  onResponse(nowMs: number): void {
+    this.#hasResponded = true;
+    if (this.#failingSinceMs === undefined) return;
+    const stallMs = Math.min(nowMs - this.#failingSinceMs, RETRANSMISSION_MS_MAX);
+    this.#stalledUntilMs = Math.max(this.#stalledUntilMs, nowMs + stallMs);
+    this.#failingSinceMs = undefined;
+  }
+
+  onFailure(sentMs: number): void {
+    if (this.#hasResponded) this.#failingSinceMs ??= sentMs;
+  }
+
+  /** The other member is not running, so all its connections will be new. */
+  onRefused(): void {
+    this.#hasResponded = false;
+    this.#failingSinceMs = undefined;
+    this.#stalledUntilMs = -Infinity;
+  }
+
+  mayBeStalled(nowMs: number): boolean {
+    return this.#failingSinceMs !== undefined || nowMs < this.#stalledUntilMs;
+  }
+}

@@ -1,0 +1,74 @@
+// What daemons do about the speed of their hosts. `three_hosts_test.ts` measures real slow hosts.
+import { deepEqual, equal } from "node:assert/strict";
+import { setTimeout as sleep } from "node:timers/promises";
+import { connect } from "../../../../client/mod.ts";
+import type { HostSpeed } from "../../../../server/observe/host_condition.ts";
+import { TestCluster } from "../../../support/etcd/test_cluster.ts";
+import { eventually } from "../../../support/eventually.ts";
+
+const SLOW: HostSpeed = { state: "slow", part: "disk" };
+const FAST: HostSpeed = { state: "fast", member: "f1" };
+/** Long enough for a speed to cross a link and be acted on. */
+const REACTION_MS = 800;
+
+class FakeMonitor {
+  readonly memberFault = undefined;
+  stalledPeers: string[] = [];
+  readonly leaderTargets = new Set<string | undefined>();
+  #isClosed = false;
+
+  constructor(public speed: HostSpeed) {}
+
+  async run(onSample: () => Promise<void>): Promise<void> {
+    while (!this.#isClosed) {
+      await onSample();
+      await sleep(20);
+    }
+  }
+
+  moveLeader(member: string | undefined): Promise<void> {
+    this.leaderTargets.add(member);
+    return Promise.resolve();
+  }
+
+  [Symbol.dispose](): void {
+    this.#isClosed = true;
+  }
+}
+
+Deno.test("[P-161] a slow daemon hands over only to a fast one, and its holders keep their locks", async () => {
+  await using cluster = new TestCluster();
+  const [first, second, third] = [new FakeMonitor(SLOW), new FakeMonitor(SLOW), new FakeMonitor(SLOW)];
+  const active = await cluster.start({ monitor: first });
+  await cluster.start({ monitor: second });
+  const successor = await cluster.start({ monitor: third });
+  await using client = await connect(active.url);
+  const lock = await client.acquire("a");
+  const terms = () => cluster.log.filter(({ event }) => event === "cluster.active").length;
+
+  third.speed = { state: "unknown" };
+  await sleep(REACTION_MS);
+  equal(terms(), 1);
+  equal(first.leaderTargets.size + second.leaderTargets.size, 0);
+
+  third.speed = FAST;
+  await eventually("the fast daemon is active", () => successor.daemon.isActive);
+  await sleep(REACTION_MS);
+  equal(terms(), 2);
+  deepEqual([...first.leaderTargets], ["f1"]);
+  deepEqual([...second.leaderTargets], ["f1"]);
+  equal(third.leaderTargets.size, 0);
+  await lock.release();
+});
+
+Deno.test("[P-161] a slow standby still takes over if no fast daemon is left", async () => {
+  await using cluster = new TestCluster();
+  const active = await cluster.start({ monitor: new FakeMonitor(FAST) });
+  const monitor = new FakeMonitor(SLOW);
+  const standby = await cluster.start({ monitor });
+  await eventually("the standby knows of a fast host", () => monitor.leaderTargets.size > 0);
+  await active.daemon.stop();
+  await sleep(REACTION_MS);
+  equal(standby.daemon.isActive, false, "it first leaves the takeover to a fast daemon");
+  await eventually("the standby is active", () => standby.daemon.isActive);
+});

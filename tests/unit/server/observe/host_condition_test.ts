@@ -1,0 +1,58 @@
+import { deepEqual, equal, match } from "node:assert/strict";
+import { HostCondition, type HostSample, PeerPath } from "../../../../server/observe/host_condition.ts";
+
+const FAST: HostSample = { networkMs: 1, diskMs: 1, member: { id: "a1", hasRead: true } };
+const SLOW_DISK = { ...FAST, diskMs: 700 };
+const NO_READ = { ...FAST, member: { id: "a1", hasRead: false } };
+const DOWN = { ...FAST, member: { id: undefined, hasRead: false } };
+
+/** Takes one sample per second, and returns the verdicts after the last. */
+function after(...samples: HostSample[]) {
+  const condition = new HostCondition();
+  for (const [index, sample] of samples.entries()) condition.add(sample, 1_000 * (index + 1));
+  const nowMs = 1_000 * samples.length;
+  return { speed: condition.speed(nowMs), fault: condition.memberFault(nowMs) ?? "" };
+}
+
+Deno.test("[P-161] a host is slow or fast only after three samples that agree", () => {
+  deepEqual(after(FAST, FAST, FAST).speed, { state: "fast", member: "a1" });
+  deepEqual(after(SLOW_DISK, SLOW_DISK, SLOW_DISK).speed, { state: "slow", part: "disk" });
+  equal(after(SLOW_DISK, SLOW_DISK).speed.state, "unknown");
+  equal(after(FAST, SLOW_DISK, SLOW_DISK).speed.state, "unknown");
+  equal(after(SLOW_DISK, FAST, FAST).speed.state, "unknown");
+});
+
+Deno.test("[P-161] a host that is cut off, or whose member is down, is not fast", () => {
+  equal(after(FAST, FAST, { ...FAST, networkMs: undefined }).speed.state, "unknown");
+  equal(after(FAST, DOWN, FAST, FAST, FAST).speed.state, "unknown");
+});
+
+Deno.test("[P-163] a member keeps working through an election, but not while it lags or crashes", () => {
+  equal(after(FAST, NO_READ, NO_READ, NO_READ).fault, "");
+  match(after(FAST, ...Array(6).fill(NO_READ)).fault, /behind/);
+  match(after(NO_READ).fault, /behind/);
+  match(after(FAST, DOWN, ...Array(5).fill(FAST)).fault, /down/);
+  equal(after(FAST, DOWN, ...Array(8).fill(FAST)).fault, "");
+});
+
+Deno.test("[P-162] a path is distrusted for as long again as it was interrupted, up to two minutes", () => {
+  for (const [outageMs, stallMs] of [[30_000, 30_000], [3_600_000, 120_000]] as const) {
+    const path = new PeerPath();
+    path.onResponse(0);
+    path.onFailure(0);
+    path.onFailure(outageMs - 1);
+    path.onResponse(outageMs);
+    equal(path.mayBeStalled(outageMs + stallMs - 1), true);
+    equal(path.mayBeStalled(outageMs + stallMs), false);
+  }
+});
+
+Deno.test("[P-162] the path to a member that has just started is trusted at once", () => {
+  const path = new PeerPath();
+  path.onResponse(0);
+  path.onFailure(0);
+  path.onRefused();
+  path.onFailure(10_000);
+  path.onResponse(20_000);
+  equal(path.mayBeStalled(20_000), false);
+});
