@@ -36,7 +36,7 @@ interface Rules {
       readonly alert: string;
       readonly expr: string;
       readonly labels: { readonly severity: string };
-      readonly annotations: { readonly summary: string };
+      readonly annotations: { readonly summary: string; readonly runbook: string };
     }[];
   }[];
 }
@@ -70,7 +70,7 @@ interface Compose {
   >;
 }
 
-Deno.test("every alert uses existing metrics, has a severity and is documented", () => {
+Deno.test("every alert uses existing metrics, has a severity and links to the runbook", () => {
   const rules = yaml<Rules>("deploy/prometheus/alerts.yml").groups.flatMap((group) => group.rules);
   const names = rules.map(({ alert }) => alert);
   equal(new Set(names).size, names.length);
@@ -80,9 +80,12 @@ Deno.test("every alert uses existing metrics, has a severity and is documented",
     ok(["page", "ticket"].includes(severity), alert);
     ok(summary.length > 0, alert);
   }
-  const described = [...read("docs/reference/alerts.md").matchAll(/^## (Distrilock\w+)$/gm)]
-    .map(([, name]) => name);
-  deepEqual(described, names);
+  const links = [...read("docs/runbook.md").matchAll(/^##+ (.+)$/gm)]
+    .map(([, heading]) => `docs/runbook.md#${heading!.toLowerCase().replaceAll(" ", "-")}`);
+  deepEqual(
+    rules.filter(({ annotations }) => !links.includes(annotations.runbook)).map(({ alert }) => alert),
+    [],
+  );
 });
 
 Deno.test("promtool accepts the alert rules, the configuration and the /metrics output", {
