@@ -57,6 +57,11 @@ export function assessHealth({ servers: reports, etcd, hostCount = 0, wallMs }: 
   }
   const { members, issues } = etcd ? assessEtcd(etcd) : { members: [], issues: [] };
   for (const { severity, text } of issues) (severity === "warning" ? warnings : problems).push(`${text}.`);
+  const voters = members.filter(({ role }) => role !== "learner");
+  // Stopping a server also stops its managed member, and a learner cannot stand in for that.
+  if (hostCount > 0 && members.length > 1 && voters.length < 3) {
+    problems.push("etcd has fewer than three voting members, so it has none to spare.");
+  }
   problems.push(...stalledConnections(reports, etcd));
   const byName = (one: { name: string }, other: { name: string }) => one.name.localeCompare(other.name);
   return {

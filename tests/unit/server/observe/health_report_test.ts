@@ -120,3 +120,14 @@ Deno.test("[P-164] the clock that disagrees with the majority is named, or both 
   deepEqual(named(600_000, 0, 0), ["a"]);
   deepEqual(named(0, 600_000), ["a", "b"]);
 });
+
+Deno.test("[P-162] a managed cluster is degraded while its third member is only a learner", () => {
+  const problemsWith = (hostCount: number, ...members: Parameters<typeof etcdState>) => {
+    const servers = Array(3).fill({ name: "a", role: "standby" });
+    return assessHealth({ servers, etcd: etcdState(...members), hostCount, wallMs: 0 }).problems.length;
+  };
+  equal(problemsWith(3, {}, {}, { isLearner: true }), 1);
+  equal(problemsWith(3, {}, {}, {}, { isLearner: true }), 0);
+  equal(problemsWith(1, {}), 0);
+  equal(problemsWith(0, {}, {}), 0);
+});
