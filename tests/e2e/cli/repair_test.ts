@@ -6,6 +6,12 @@ import { endPause } from "../../support/daemon/backup.ts";
 import { runCommand } from "../../support/daemon/command.ts";
 import { startDaemonProcess, temporaryDirectory } from "../../support/daemon/daemon.ts";
 import { RestPeer } from "../../support/daemon/rest_peer.ts";
+import { runbookBlock } from "../../support/guides.ts";
+
+/** Returns the arguments of a `distrilock` command line. */
+function argsOf(line: string): string[] {
+  return line.split(" ").slice(1);
+}
 
 Deno.test("[I-21] a changed byte in a local journal is reported, and can be repaired", async () => {
   using directory = temporaryDirectory();
@@ -32,13 +38,19 @@ Deno.test("[I-21] a changed byte in a local journal is reported, and can be repa
 
   match((await run("doctor")).output, /fail +journal +the journal is damaged/);
 
-  match((await run("repair")).output, /grants pause for 60 s.* New fencing tokens exceed \d+\./);
+  match(
+    (await run(...argsOf(runbookBlock("The journal is damaged")))).output,
+    /grants pause for 60 s.* New fencing tokens exceed \d+\./,
+  );
   deepEqual(Buffer.from(Deno.readFileSync(`${file}.damaged`)), bytes);
   await using after = await startDaemonProcess({ directory: path });
   const status = await runCommand(after.url, ["status", "--check"]);
   equal(status.code, 1);
   match(status.output, /Last recovery: .* \(repair\)\. Grants resume in/);
-  match((await runCommand(after.url, ["resume-grants"])).errors, /grants locks again/);
+  match(
+    (await runCommand(after.url, argsOf(runbookBlock("Grants are paused")))).errors,
+    /grants locks again/,
+  );
   equal((await runCommand(after.url, ["status", "--check"])).code, 0);
   const locked = [];
   for (const name of "abcd") {
@@ -47,6 +59,10 @@ Deno.test("[I-21] a changed byte in a local journal is reported, and can be repa
     else ok(body.token > Math.max(...tokens), JSON.stringify(body));
   }
   deepEqual(locked, ["a", "c"]);
+
+  await after[Symbol.asyncDispose]();
+  const rolledBack = await run(...argsOf(runbookBlock("The store was restored from a snapshot")));
+  match(rolledBack.output, /after a rollback of the store/);
 });
 
 Deno.test("[I-21] a local journal with conflicting locks is reported, and repair keeps the newer lock", async () => {
