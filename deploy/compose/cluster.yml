@@ -1,38 +1,21 @@
-# Three daemons on three etcd members, with Prometheus and Grafana: docker compose -f deploy/compose/cluster.yml up --build
-# Give clients all three addresses. The cluster tolerates the loss of one etcd member and of any daemon.
-# This single-host setup is for evaluation. In production, run a member and a daemon on each of three hosts.
+# Three daemons with managed etcd, and Prometheus and Grafana. Start them, and the first time create the cluster:
+#   docker compose -f deploy/compose/cluster.yml up --build --detach
+#   docker compose -f deploy/compose/cluster.yml exec distrilock1 distrilock cluster bootstrap
+# Give clients all three addresses. The cluster tolerates the loss of any one daemon.
+# This single-host setup is for evaluation. In production, run a daemon on each of three hosts.
 name: distrilock-cluster
 
-x-etcd: &etcd
-  image: quay.io/coreos/etcd:v3.5.23
-  restart: unless-stopped
-
-x-etcd-environment: &etcd-environment
-  ETCD_INITIAL_CLUSTER: etcd1=http://etcd1:2380,etcd2=http://etcd2:2380,etcd3=http://etcd3:2380
-  ETCD_INITIAL_CLUSTER_STATE: new
-  ETCD_INITIAL_CLUSTER_TOKEN: distrilock
-  ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
-  ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
-  ETCD_DATA_DIR: /etcd-data
-  # etcd keeps all history by default, which would fill its 2 GiB quota even if the cluster were idle.
-  ETCD_AUTO_COMPACTION_MODE: periodic
-  ETCD_AUTO_COMPACTION_RETENTION: 1m
+# The store's options are variables, so that "distrilock cluster" sees them too.
+x-environment: &environment
+  DISTRILOCK_ETCD_MANAGED: distrilock1,distrilock2,distrilock3
+  DISTRILOCK_INSECURE: "true"
 
 x-daemon: &daemon
   image: distrilock:0.1.0
   build:
     context: ../..
     dockerfile: deploy/docker/Dockerfile
-  command: [
-    "serve",
-    "--etcd",
-    "http://etcd1:2379,http://etcd2:2379,http://etcd3:2379",
-    "--address",
-    "0.0.0.0:13123",
-    "--http-address",
-    "0.0.0.0:13124",
-    "--insecure",
-  ]
+  command: ["serve", "--address", "0.0.0.0:13123", "--http-address", "0.0.0.0:13124"]
   init: true
   restart: unless-stopped
   stop_grace_period: 45s
@@ -42,48 +25,31 @@ x-daemon: &daemon
   security_opt: ["no-new-privileges:true"]
   ulimits:
     nofile: 65536
-  depends_on: [etcd1, etcd2, etcd3]
 
 services:
-  etcd1:
-    <<: *etcd
-    environment:
-      <<: *etcd-environment
-      ETCD_NAME: etcd1
-      ETCD_ADVERTISE_CLIENT_URLS: http://etcd1:2379
-      ETCD_INITIAL_ADVERTISE_PEER_URLS: http://etcd1:2380
-    volumes: ["etcd1:/etcd-data"]
-  etcd2:
-    <<: *etcd
-    environment:
-      <<: *etcd-environment
-      ETCD_NAME: etcd2
-      ETCD_ADVERTISE_CLIENT_URLS: http://etcd2:2379
-      ETCD_INITIAL_ADVERTISE_PEER_URLS: http://etcd2:2380
-    volumes: ["etcd2:/etcd-data"]
-  etcd3:
-    <<: *etcd
-    environment:
-      <<: *etcd-environment
-      ETCD_NAME: etcd3
-      ETCD_ADVERTISE_CLIENT_URLS: http://etcd3:2379
-      ETCD_INITIAL_ADVERTISE_PEER_URLS: http://etcd3:2380
-    volumes: ["etcd3:/etcd-data"]
-
   distrilock1:
     <<: *daemon
     hostname: distrilock1
-    environment: { DISTRILOCK_PEER_ADDRESS: distrilock1 }
+    environment:
+      <<: *environment
+      DISTRILOCK_ETCD_SELF: distrilock1
+    volumes: ["distrilock1:/var/lib/distrilock"]
     ports: ["127.0.0.1:13123:13123", "127.0.0.1:13124:13124"]
   distrilock2:
     <<: *daemon
     hostname: distrilock2
-    environment: { DISTRILOCK_PEER_ADDRESS: distrilock2 }
+    environment:
+      <<: *environment
+      DISTRILOCK_ETCD_SELF: distrilock2
+    volumes: ["distrilock2:/var/lib/distrilock"]
     ports: ["127.0.0.1:23123:13123", "127.0.0.1:23124:13124"]
   distrilock3:
     <<: *daemon
     hostname: distrilock3
-    environment: { DISTRILOCK_PEER_ADDRESS: distrilock3 }
+    environment:
+      <<: *environment
+      DISTRILOCK_ETCD_SELF: distrilock3
+    volumes: ["distrilock3:/var/lib/distrilock"]
     ports: ["127.0.0.1:33123:13123", "127.0.0.1:33124:13124"]
 
   prometheus:
@@ -108,7 +74,7 @@ services:
     ports: ["127.0.0.1:3000:3000"]
 
 volumes:
-  etcd1:
-  etcd2:
-  etcd3:
+  distrilock1:
+  distrilock2:
+  distrilock3:
   prometheus:

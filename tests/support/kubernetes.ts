@@ -18,6 +18,8 @@ import { DIE_WITH_PARENT, runTool } from "./tools.ts";
 
 const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 const START_MS = 120_000;
+/** The user and group of the image. The chart sets neither. */
+const IMAGE_USER = 13_123;
 
 const tools = await Promise.all(
   ["kube-apiserver", "kubectl", "helm"].map((tool) => runTool(tool, ["--help"])),
@@ -141,7 +143,7 @@ export class SimulatedPod {
   /** Kills the pod's processes, if any, and starts it on an empty volume. It logs to /tmp/log. */
   async startEmpty(): Promise<void> {
     const { containers, securityContext } = this.#spec;
-    const { runAsUser, fsGroup } = securityContext!;
+    const { runAsUser = IMAGE_USER, fsGroup } = securityContext!;
     const { mountPath } = containers[0]!.volumeMounts!.find(({ name }) => name === "data")!;
     await this.#asRoot(`setpriv --reuid=${runAsUser} --clear-groups kill -KILL -1
       rm -rf ${mountPath}; install -d -g ${fsGroup} -m 2775 ${mountPath}; mkdir -m 700 ${mountPath}/lost+found`);
@@ -160,7 +162,7 @@ export class SimulatedPod {
 
   /** Like `kubectl exec`. Requires success, and returns the output. */
   exec(command: string): Promise<string> {
-    const { runAsUser, runAsGroup, fsGroup } = this.#spec.securityContext!;
+    const { runAsUser = IMAGE_USER, runAsGroup = IMAGE_USER, fsGroup } = this.#spec.securityContext!;
     const dockerfile = Deno.readTextFileSync(`${ROOT}deploy/docker/Dockerfile`);
     const workingDirectory = dockerfile.match(/(?<=^WORKDIR ).+/gm)!.at(-1);
     const variables = podEnvironment(

@@ -7,10 +7,13 @@ image:
   # For example: [{ name: registry }]
   pullSecrets: []
 
-# 3 for high availability, or 1. With an external etcd, 2 works too.
+# 3 or 5 for high availability, or 1. With an external etcd, 2 and 4 work too.
 replicas: 3
+# Runs etcd even with one replica, so that the release can grow later.
+managedEtcd: false
 
-# Each client's permissions. The Secret NAME-client-CLIENT holds its client.json. "admin" is always added.
+# Each client's permissions. The Secret NAME-client-CLIENT holds its client.json. "admin" and "status" are
+# always added, and the pods mount only the second.
 clients:
   app: "read,acquire:*"
 
@@ -28,7 +31,7 @@ tls:
 preview: false
 
 externalEtcd:
-  # URLs such as https://etcd1:2379. If empty, three replicas run their own etcd.
+  # URLs such as https://etcd1:2379. If empty, the replicas run their own etcd.
   endpoints: []
   # A Secret with etcd's ca.crt, and a client's tls.crt and tls.key.
   existingSecret: ""
@@ -36,6 +39,26 @@ externalEtcd:
 # More options for "distrilock serve", and environment variables in the format of a container's "env".
 extraArgs: []
 extraEnv: []
+# More volumes for the pods, and where the server's container mounts them.
+extraVolumes: []
+extraVolumeMounts: []
+
+# No user is set, so the image's (13123) or the platform's applies. fsGroup is 13123, except on OpenShift.
+podSecurityContext:
+  runAsNonRoot: true
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }
+
+serviceAccount:
+  # The pods never use the Kubernetes API, so no token is mounted.
+  create: false
+  # Default: the release's name if the account is created, or else the namespace's default account.
+  name: ""
+  annotations: {}
 
 storage:
   # Holds etcd's database (up to 2 GB) and its log, and the lock history (256 MB by default).
@@ -54,6 +77,8 @@ antiAffinity:
   # Disable this to evaluate three replicas on fewer nodes.
   enabled: true
   topologyKey: kubernetes.io/hostname
+# A constraint without a labelSelector applies to this release's servers.
+topologySpreadConstraints: []
 nodeSelector: {}
 tolerations: []
 podLabels: {}
@@ -65,3 +90,25 @@ serviceMonitor:
   # Secret NAME-client-prometheus with an "access-key" yourself.
   enabled: false
   labels: {}
+
+prometheusRule:
+  # Requires the Prometheus Operator. Installs the alert rules.
+  enabled: false
+  labels: {}
+
+networkPolicy:
+  # Restricts the ports of etcd and forwarding to this release's servers.
+  enabled: false
+  # Who may reach the client ports, in the format of an ingress rule's "from". Include Prometheus. Default: all.
+  clients: []
+
+backup:
+  # Runs "distrilock backup" as a CronJob, with the Secret NAME-client-admin.
+  enabled: false
+  schedule: "0 3 * * *"
+  # The PersistentVolumeClaim that receives the files. Required.
+  existingClaim: ""
+  keepDays: 14
+  resources:
+    requests: { cpu: 100m, memory: 256Mi }
+    limits: { memory: 2Gi }

@@ -153,7 +153,7 @@ Deno.test("the systemd unit uses valid settings, and its stop timeout exceeds th
     "/var/log/distrilock/audit.jsonl",
   ]);
   const three = configured(["a", "b", "c"], "b");
-  deepEqual([three.etcd, three.bootstrap], [["https://b:2379", "https://a:2379", "https://c:2379"], true]);
+  deepEqual([three.etcd, three.bootstrap], [["https://b:2379", "https://a:2379", "https://c:2379"], false]);
   const [, seconds] = /^TimeoutStopSec=(\d+)s$/m.exec(read("deploy/systemd/distrilock.service")) ?? [];
   ok(Number(seconds) * 1_000 > limits.drainTimeoutMs + 15_000);
 });
@@ -192,27 +192,28 @@ Deno.test("the Compose files reference existing services, volumes, images and fl
       }
       if (!image.startsWith("distrilock:")) continue;
       equal(stop_grace_period, "45s");
-      // The etcd store has its own tests, so check only the other flags.
-      const flags = command.slice(1).filter((word, index, all) =>
-        word !== "--etcd" && all[index - 1] !== "--etcd"
+      const variable = (name: string) => service.environment?.[name] ?? imageVariable(name);
+      const { address, insecure, directory, etcdManaged, bootstrap } = readConfig(
+        command.slice(1),
+        variable,
+        () => "",
       );
-      const { address, insecure, directory } = readConfig(flags, imageVariable, () => "");
-      equal(directory, IMAGE_VOLUME);
+      equal(bootstrap, false, "empty volumes must not form a new cluster");
+      if (etcdManaged) {
+        deepEqual(etcdManaged.filter(({ host }) => !(host in services)), []);
+        deepEqual([variable("DISTRILOCK_ETCD_SELF"), volumes], [name, [`${name}:${IMAGE_VOLUME}`]]);
+      } else equal(directory, IMAGE_VOLUME);
       deepEqual([command[0], address, insecure], ["serve", { host: "0.0.0.0", port: 13_123 }, true]);
     }
   }
-  deepEqual(Object.keys(yaml<Compose>("deploy/compose/cluster.yml").services).length, 8);
+  deepEqual(Object.keys(yaml<Compose>("deploy/compose/cluster.yml").services).length, 5);
   ok(yaml("deploy/compose/prometheus.yml") && yaml("deploy/grafana/provisioning/datasource.yml"));
   ok(yaml("deploy/grafana/provisioning/dashboards.yml"));
 });
 
-Deno.test("every etcd member in the Compose cluster compacts its history", () => {
-  const { services } = yaml<Compose>("deploy/compose/cluster.yml");
-  for (const name of ["etcd1", "etcd2", "etcd3"]) {
-    const environment = services[name]?.environment ?? {};
-    equal(environment.ETCD_AUTO_COMPACTION_MODE, "periodic", name);
-    equal(environment.ETCD_AUTO_COMPACTION_RETENTION, "1m", name);
-  }
+Deno.test("the chart has a current copy of the alert rules", () => {
+  const advice = "run: cp deploy/prometheus/alerts.yml deploy/helm/distrilock/";
+  ok(read("deploy/helm/distrilock/alerts.yml") === read("deploy/prometheus/alerts.yml"), advice);
 });
 
 Deno.test("the container uses the same runtime as CI, runs unprivileged and has a health check", () => {

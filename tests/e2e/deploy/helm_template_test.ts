@@ -1,15 +1,22 @@
 // Renders the Helm chart without access to a cluster, as Argo CD does.
-import { equal, match, notDeepEqual } from "node:assert/strict";
+import { deepEqual, doesNotMatch, equal, match, notDeepEqual, ok } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { parseAllDocuments } from "yaml";
 import { hasTool, runTool, type ToolRun } from "../../support/tools.ts";
 
 const CHART = fileURLToPath(new URL("../../../deploy/helm/distrilock", import.meta.url));
 const SUPPLIED = { tls: { existingSecret: "tls" }, accessKeys: { existingSecret: "keys" } };
+const OPTIONAL = {
+  serviceMonitor: { enabled: true },
+  prometheusRule: { enabled: true },
+  networkPolicy: { enabled: true },
+  serviceAccount: { create: true },
+  backup: { enabled: true, existingClaim: "backups" },
+};
 const ignore = !hasTool("helm");
 
-async function template(values: object): Promise<ToolRun> {
-  const args = ["template", "locks", CHART, "--namespace=infra", "--values=-"];
+async function template(values: object, ...flags: string[]): Promise<ToolRun> {
+  const args = ["template", "locks", CHART, "--namespace=infra", "--values=-", ...flags];
   return (await runTool("helm", args, JSON.stringify(values)))!;
 }
 
@@ -25,7 +32,8 @@ Deno.test("rendering the chart again never replaces its credentials", { ignore }
     equal(code, 1);
     match(text, /accessKeys.existingSecret/);
   }
-  equal((await template(SUPPLIED)).text, (await template(SUPPLIED)).text);
+  const values = { ...SUPPLIED, ...OPTIONAL };
+  deepEqual(await resources(values), await resources(values));
 });
 
 Deno.test("a change of store changes the StatefulSet's immutable selector", { ignore }, async () => {
@@ -37,7 +45,7 @@ Deno.test("a change of store changes the StatefulSet's immutable selector", { ig
 });
 
 Deno.test("[smoke:helm] every resource is in the namespace of the pods' DNS names", { ignore }, async () => {
-  for (const { kind, metadata } of await resources({ preview: true, serviceMonitor: { enabled: true } })) {
+  for (const { kind, metadata } of await resources({ preview: true, ...OPTIONAL })) {
     equal(metadata.namespace, "infra", kind);
   }
 });
@@ -55,3 +63,28 @@ Deno.test("the chart refuses malformed rules, which would keep pods from startin
     await resources({ ...SUPPLIED, clients: { app } });
   }
 });
+
+Deno.test("the chart pins no user, and on OpenShift no group", { ignore }, async () => {
+  const values = { ...SUPPLIED, ...OPTIONAL };
+  const { text } = await template(values);
+  doesNotMatch(text, /runAsUser|runAsGroup/);
+  match(text, /"fsGroup":13123/);
+  const openShift = await template(values, "--api-versions=security.openshift.io/v1");
+  equal(openShift.code, 0);
+  doesNotMatch(openShift.text, /"fsGroup"/);
+  match((await template({ ...values, podSecurityContext: { fsGroup: 7 } })).text, /"fsGroup":7/);
+});
+
+Deno.test(
+  "the servers get no admin key and do not bootstrap, and the backup job is no server",
+  { ignore },
+  async () => {
+    const all = await resources({ preview: true, ...OPTIONAL });
+    const specOf = (wanted: string) => all.find(({ kind }) => kind === wanted).spec;
+    doesNotMatch(JSON.stringify(specOf("StatefulSet")), /admin|bootstrap/i);
+    equal(specOf("StatefulSet").template.spec.serviceAccountName, "locks-distrilock");
+    const { labels } = specOf("CronJob").jobTemplate.spec.template.metadata;
+    ok(Object.entries(specOf("Service").selector).some(([label, value]) => labels[label] !== value));
+    ok(specOf("PrometheusRule").groups[0].rules.length > 0);
+  },
+);

@@ -1,8 +1,10 @@
 // Installs the Helm chart on a real kube-apiserver. There is no kubelet, so test machines stand in for pods.
 import { deepEqual, equal, match, notEqual, ok } from "node:assert/strict";
+import { X509Certificate } from "node:crypto";
 import { SOFTWARE_VERSION } from "../../../client/protocol/version.ts";
 import { type Config, readConfig } from "../../../server/config/config.ts";
 import { parseAccessKeys } from "../../../server/auth/access_keys.ts";
+import { runCommand } from "../../support/daemon/command.ts";
 import { temporaryDirectory } from "../../support/daemon/daemon.ts";
 import { eventually } from "../../support/eventually.ts";
 import { commandsOf } from "../../support/guides.ts";
@@ -19,7 +21,7 @@ const ignore = !HAS_KUBERNETES;
 const CHART = "deploy/helm/distrilock";
 const UPGRADE = `helm upgrade distrilock ${CHART} --set image.repository=registry.example.com/distrilock`;
 const POD_HOSTS = [0, 1, 2].map((index) => `distrilock-${index}.distrilock-pods.default.svc`);
-const [, INSTALL = "", CHECK = ""] = commandsOf("deployment/kubernetes", "Kubernetes");
+const [, INSTALL = "", BOOTSTRAP = "", CHECK = ""] = commandsOf("deployment/kubernetes", "Kubernetes");
 
 /** Stands in for the Prometheus Operator's definition, and accepts any fields. */
 const SERVICE_MONITOR_CRD = `
@@ -43,7 +45,9 @@ async function admit(api: ApiServer, name: string): Promise<Config> {
   spec.volumes!.push({ name: "data", persistentVolumeClaim: { claimName: "data" } });
   const pod = { apiVersion: "v1", kind: "Pod", metadata: { name }, spec };
   await api.must("kubectl create --dry-run=server --warnings-as-errors -f -", JSON.stringify(pod));
-  for (const { secret } of spec.volumes!) if (secret) await api.secret(secret.secretName!);
+  for (const { secret } of spec.volumes!) {
+    if (secret && !secret.optional) await api.secret(secret.secretName!);
+  }
   const { image, args } = spec.containers[0]!;
   ok(image!.endsWith(`:${SOFTWARE_VERSION}`), image);
   const variables = podEnvironment(set, `${name}-0`, "10.1.2.3");
@@ -80,7 +84,7 @@ Deno.test("the chart installs and upgrades under the restricted profile", { igno
       SERVICE_MONITOR_CRD,
     );
     await api.must(`${UPGRADE} --set 'clients.billing=read:*' --set serviceMonitor.enabled=true`);
-    deepEqual(await subjects(), ["admin", "app", "billing", "prometheus"]);
+    deepEqual(await subjects(), ["admin", "app", "billing", "prometheus", "status"]);
     const monitor = JSON.parse(await api.must("kubectl get servicemonitor distrilock -o json"));
     const { authorization, tlsConfig } = monitor.spec.endpoints[0];
     for (const { name, key } of [authorization.credentials, tlsConfig.ca.secret]) {
@@ -89,7 +93,7 @@ Deno.test("the chart installs and upgrades under the restricted profile", { igno
       );
     }
     await api.must(`${UPGRADE} --set serviceMonitor.enabled=true`);
-    deepEqual(await subjects(), ["admin", "app", "prometheus"]);
+    deepEqual(await subjects(), ["admin", "app", "prometheus", "status"]);
     deepEqual(await credentials(), before);
     equal((await api.statefulSet("distrilock")).metadata?.generation, 1);
   });
@@ -148,6 +152,29 @@ Deno.test("the chart accepts other stores and supplied credentials", { ignore },
     ]);
     equal(await api.must("kubectl get secrets -l app.kubernetes.io/instance=own -o name"), "");
   });
+
+  await test.step("five replicas get their Secrets from init, and all optional resources are valid", async () => {
+    const secrets = `${api.directory}/secrets`;
+    equal((await runCommand("", ["init", secrets, "--kubernetes=default/five", "--replicas=5"])).code, 0);
+    const values = {
+      serviceAccount: { create: true },
+      networkPolicy: { enabled: true, clients: [{ namespaceSelector: {} }] },
+      backup: { enabled: true, existingClaim: "backups" },
+      topologySpreadConstraints: [{ maxSkew: 1, topologyKey: "zone", whenUnsatisfiable: "DoNotSchedule" }],
+      extraVolumes: [{ name: "audit", emptyDir: {} }],
+      extraVolumeMounts: [{ name: "audit", mountPath: "/audit" }],
+    };
+    await api.must(
+      `kubectl apply --server-side -f ${secrets}/kubernetes/secrets.json
+      helm install five ${CHART} -f ${secrets}/kubernetes/values.json -f -
+      kubectl create job backup --from cronjob/five-distrilock-backup --warnings-as-errors`,
+      JSON.stringify(values),
+    );
+    const { etcdManaged, bootstrap } = await admit(api, "five-distrilock");
+    const certificate = new X509Certificate((await api.secret("five-distrilock-tls"))["tls.crt"]!);
+    deepEqual([etcdManaged?.filter(({ host }) => certificate.checkHost(host)).length, bootstrap], [5, false]);
+    ok((await api.secret("five-distrilock-client-status"))["client.json"]);
+  });
 });
 
 Deno.test("the chart's pods serve, load changed Secrets, and may lose one volume of three", {
@@ -168,6 +195,7 @@ Deno.test("the chart's pods serve, load changed Secrets, and may lose one volume
     await pod.mountSecrets(api);
     await pod.startEmpty();
   }
+  await three[0]!.exec(BOOTSTRAP.replace("kubectl exec distrilock-0 -- ", ""));
   for (const pod of [single, ...three]) await pod.ready();
   const mountClient = async (host: string, secret: string) =>
     await machines.must(`ssh root@${host} '${mountScript("/etc/distrilock", await api.secret(secret))}'`);

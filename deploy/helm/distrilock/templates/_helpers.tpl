@@ -9,15 +9,46 @@ app.kubernetes.io/name: distrilock
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end -}}
 
+{{/* These must differ from the servers' labels, or the Services would select the backup pods. */}}
+{{- define "distrilock.backupLabels" -}}
+app.kubernetes.io/name: distrilock-backup
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end -}}
+
+{{- define "distrilock.image" -}}
+{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{- end -}}
+
+{{/* The fields of a pod's spec that the servers and the backup job share. */}}
+{{- define "distrilock.podSettings" -}}
+automountServiceAccountToken: false
+# Service links would add DISTRILOCK_* variables, which the server reads as options.
+enableServiceLinks: false
+{{- if or .Values.serviceAccount.create .Values.serviceAccount.name }}
+serviceAccountName: {{ .Values.serviceAccount.name | default (include "distrilock.name" .) }}
+{{- end }}
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets: {{ toJson . }}
+{{- end }}
+{{- range $field, $value := pick .Values "nodeSelector" "tolerations" "priorityClassName" }}
+{{- if $value }}
+{{ $field }}: {{ toJson $value }}
+{{- end }}
+{{- end }}
+{{- /* The volumes need a group. OpenShift assigns one, and refuses any other. */}}
+{{- $group := ternary dict (dict "fsGroup" 13123) (.Capabilities.APIVersions.Has "security.openshift.io/v1") }}
+securityContext: {{ merge (deepCopy .Values.podSecurityContext) $group | toJson }}
+{{- end -}}
+
 {{- define "distrilock.store" -}}
 {{- if .Values.externalEtcd.endpoints -}}
 external-etcd
-{{- else if eq (int .Values.replicas) 3 -}}
+{{- else if or (has (int .Values.replicas) (list 3 5)) (and .Values.managedEtcd (eq (int .Values.replicas) 1)) -}}
 managed-etcd
 {{- else if eq (int .Values.replicas) 1 -}}
 directory
 {{- else -}}
-{{- fail "Two replicas tolerate no failure. Set replicas to 1 or 3, or set externalEtcd.endpoints." -}}
+{{- fail "Two replicas tolerate no failure, and four no more than three. Set replicas to 1, 3 or 5, or set externalEtcd.endpoints." -}}
 {{- end -}}
 {{- end -}}
 

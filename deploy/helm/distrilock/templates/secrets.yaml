@@ -17,7 +17,7 @@
     {{- end }}
     {{- /* With access to a cluster, even an empty list has fields. */}}
     {{- if not (or .Values.preview (lookup "v1" "Secret" $namespace "")) }}
-      {{- fail "Cannot read the cluster's Secrets, so every deployment would replace all credentials. With Argo CD or helm template, set tls.existingSecret and accessKeys.existingSecret. To only look at the output, set preview=true." }}
+      {{- fail "Cannot read the cluster's Secrets, so every deployment would replace all credentials. With Argo CD or helm template, set tls.existingSecret and accessKeys.existingSecret, as distrilock init --kubernetes does. To only look at the output, set preview=true." }}
     {{- end }}
     {{- $ca = genCA (printf "distrilock CA %s" (randAlphaNum 8)) 7300 }}
   {{- end }}
@@ -38,7 +38,7 @@
   {{- if not $caPem }}
     {{- fail (printf "Cannot read ca.crt from the Secret %s. Create it first, or also set accessKeys.existingSecret." .Values.tls.existingSecret) }}
   {{- end }}
-  {{- $clients := merge (dict "admin" "read,acquire,break,admin:*") (.Values.clients | default dict) }}
+  {{- $clients := merge (dict "admin" "read,acquire,break,admin:*" "status" "monitor:*") (.Values.clients | default dict) }}
   {{- if .Values.serviceMonitor.enabled }}
     {{- $clients = merge $clients (dict "prometheus" "read:*") }}
   {{- end }}

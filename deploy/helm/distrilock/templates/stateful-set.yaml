@@ -31,24 +31,13 @@ spec:
     spec:
       # Must exceed --drain-timeout (30 s) plus the time to stop etcd (5 s).
       terminationGracePeriodSeconds: 60
-      automountServiceAccountToken: false
-      # Service links would add DISTRILOCK_* variables, which the server reads as options.
-      enableServiceLinks: false
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets: {{ toJson . }}
+      {{- include "distrilock.podSettings" . | nindent 6 }}
+      {{- with .Values.topologySpreadConstraints }}
+      topologySpreadConstraints:
+        {{- range . }}
+        - {{ merge (deepCopy .) (dict "labelSelector" (.labelSelector | default (dict "matchLabels" (include "distrilock.labels" $ | fromYaml)))) | toJson }}
+        {{- end }}
       {{- end }}
-      {{- range $field, $value := pick .Values "nodeSelector" "tolerations" "priorityClassName" }}
-      {{- if $value }}
-      {{ $field }}: {{ toJson $value }}
-      {{- end }}
-      {{- end }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 13123
-        runAsGroup: 13123
-        fsGroup: 13123
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: { type: RuntimeDefault }
       {{- if .Values.antiAffinity.enabled }}
       affinity:
         podAntiAffinity:
@@ -59,7 +48,7 @@ spec:
       {{- end }}
       containers:
         - name: distrilock
-          image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+          image: {{ include "distrilock.image" . }}
           args: {{ prepend .Values.extraArgs "serve" | toJson }}
           # Options are variables, so that "kubectl exec … distrilock doctor" sees them too.
           env:
@@ -78,8 +67,6 @@ spec:
             - { name: DISTRILOCK_ETCD_CA, value: /run/secrets/tls/ca.crt }
             - { name: DISTRILOCK_ETCD_CERT, value: /run/secrets/tls/tls.crt }
             - { name: DISTRILOCK_ETCD_KEY, value: /run/secrets/tls/tls.key }
-            # Creates a new cluster if no pod has data.
-            - { name: DISTRILOCK_BOOTSTRAP, value: "true" }
             {{- else if eq $store "external-etcd" }}
             - { name: DISTRILOCK_ETCD, value: {{ join "," .Values.externalEtcd.endpoints | quote }} }
             - { name: DISTRILOCK_PEER_ADDRESS, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
@@ -90,17 +77,15 @@ spec:
             - { name: DISTRILOCK_ETCD_KEY, value: /run/secrets/etcd/tls.key }
             {{- end }}
             {{- end }}
-            {{- if not .Values.accessKeys.existingSecret }}
-            - { name: DISTRILOCK_CLIENT_CONFIG, value: /run/secrets/admin/client.json }
+            - { name: DISTRILOCK_CLIENT_CONFIG, value: /run/secrets/status/client.json }
             - { name: DISTRILOCK_SERVER, value: "distrilocks://localhost" }
-            {{- end }}
             {{- range .Values.extraEnv }}
             - {{ toJson . }}
             {{- end }}
           ports:
             - { name: locks, containerPort: 13123 }
             - { name: http, containerPort: 13124 }
-          # A member without data waits for the other two, which may have to wait for their volumes.
+          # A member without data waits for the others, and for "distrilock cluster bootstrap" or "add".
           startupProbe:
             httpGet: { path: /livez, port: 13124, scheme: HTTPS }
             periodSeconds: 1
@@ -113,15 +98,9 @@ spec:
             periodSeconds: 2
             failureThreshold: 5
           resources: {{ toJson .Values.resources }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
-          {{- $secrets := dict "tls" (include "distrilock.tlsSecret" .) "access-keys" .Values.accessKeys.existingSecret }}
-          {{- if not .Values.accessKeys.existingSecret }}
-            {{- $_ := set $secrets "access-keys" (printf "%s-access-keys" $name) }}
-            {{- $_ := set $secrets "admin" (printf "%s-client-admin" $name) }}
-          {{- end }}
+          securityContext: {{ toJson .Values.securityContext }}
+          {{- $accessKeys := .Values.accessKeys.existingSecret | default (printf "%s-access-keys" $name) }}
+          {{- $secrets := dict "tls" (include "distrilock.tlsSecret" .) "access-keys" $accessKeys "status" (printf "%s-client-status" $name) }}
           {{- with .Values.externalEtcd.existingSecret }}
             {{- $_ := set $secrets "etcd" . }}
           {{- end }}
@@ -131,11 +110,17 @@ spec:
             {{- range $volume, $secret := $secrets }}
             - { name: {{ $volume }}, mountPath: /run/secrets/{{ $volume }}, readOnly: true }
             {{- end }}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       volumes:
         - { name: tmp, emptyDir: {} }
         # 288 is 0440 in decimal, because YAML versions disagree on octal syntax.
         {{- range $volume, $secret := $secrets }}
-        - { name: {{ $volume }}, secret: { secretName: {{ quote $secret }}, defaultMode: 288 } }
+        - { name: {{ $volume }}, secret: { secretName: {{ quote $secret }}, defaultMode: 288, optional: {{ eq $volume "status" }} } }
+        {{- end }}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
         {{- end }}
   volumeClaimTemplates:
     - metadata:

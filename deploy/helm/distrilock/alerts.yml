@@ -1,0 +1,138 @@
+# See docs/reference/alerts.md for how to respond. Severity "page" is urgent; "ticket" can wait a few days.
+groups:
+  - name: distrilock
+    rules:
+      - alert: DistrilockDown
+        expr: up{job="distrilock"} == 0
+        for: 1m
+        labels: { severity: page }
+        annotations: { summary: "{{ $labels.instance }} is unreachable" }
+
+      - alert: DistrilockNotReady
+        expr: distrilock_ready == 0 and distrilock_draining == 0
+        for: 1m
+        labels: { severity: page }
+        annotations: { summary: "{{ $labels.instance }} is not ready; see /readyz?verbose" }
+
+      - alert: DistrilockStoreDown
+        expr: distrilock_store_available == 0
+        for: 30s
+        labels: { severity: page }
+        annotations: { summary: "The lock store of {{ $labels.instance }} is unavailable" }
+
+      # Averaged, so that a restart does not fire the alert but a crash loop does.
+      - alert: DistrilockDegraded
+        expr: max by (job) (avg_over_time(distrilock_degraded[2m])) > 0.5
+        for: 3m
+        labels: { severity: page }
+        annotations: { summary: "A server or etcd member has failed; run distrilock status" }
+
+      - alert: DistrilockCertificateExpiring
+        expr: min by (job, server) (distrilock_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
+        labels: { severity: ticket }
+        annotations: { summary: "A certificate of {{ $labels.server }} expires within 14 days" }
+
+      # etcd reports its quota from version 3.6. For older versions, replace 2^31 if you have changed the default.
+      - alert: DistrilockEtcdNearlyFull
+        expr: (distrilock_etcd_database_bytes / distrilock_etcd_quota_bytes or distrilock_etcd_database_bytes / 2^31) > 0.8
+        for: 1m
+        labels: { severity: page }
+        annotations: { summary: "etcd member {{ $labels.member }} uses over 80% of its quota" }
+
+      # Failed etcd transactions are retried, and are normal during an etcd election.
+      - alert: DistrilockStoreErrors
+        expr: sum by (instance, operation) (increase(distrilock_store_operations_total{result="failed",operation!="transaction"}[5m])) > 0
+        labels: { severity: page }
+        annotations: { summary: "Store operation {{ $labels.operation }} failed on {{ $labels.instance }}" }
+
+      - alert: DistrilockStoreSlow
+        expr: histogram_quantile(0.99, sum by (instance, le) (rate(distrilock_store_operation_seconds_bucket[10m]))) > 0.5
+        for: 10m
+        labels: { severity: ticket }
+        annotations: { summary: "p99 store latency on {{ $labels.instance }} is {{ $value }} s" }
+
+      - alert: DistrilockLocksLost
+        expr: sum by (instance, cause) (increase(distrilock_losses_total{cause=~"store|expired|max-hold"}[10m])) > 0
+        labels: { severity: ticket }
+        annotations: { summary: "Locks were lost on {{ $labels.instance }} ({{ $labels.cause }})" }
+
+      - alert: DistrilockLocksBroken
+        expr: sum by (instance) (increase(distrilock_breaks_total[10m])) > 0
+        labels: { severity: ticket }
+        annotations: { summary: "Locks were forcibly released on {{ $labels.instance }}; see the audit log" }
+
+      # Only covers the classes in --metric-classes, because long waits are normal for standby hosts.
+      - alert: DistrilockOldestWait
+        expr: max by (instance, class) (distrilock_oldest_wait_seconds{class!="other"}) > 300
+        for: 1m
+        labels: { severity: ticket }
+        annotations: { summary: "A client has waited {{ $value }} s for a lock of class {{ $labels.class }}" }
+
+      - alert: DistrilockDeadlocks
+        expr: sum by (instance, class) (increase(distrilock_acquires_total{result="deadlock"}[15m])) > 0
+        labels: { severity: ticket }
+        annotations: { summary: "Deadlock on locks of class {{ $labels.class }}; check the lock order" }
+
+      - alert: DistrilockEventLoopLag
+        expr: histogram_quantile(0.99, sum by (instance, le) (rate(distrilock_event_loop_lag_seconds_bucket[5m]))) > 0.25
+        for: 5m
+        labels: { severity: page }
+        annotations: { summary: "p99 event loop lag on {{ $labels.instance }} is {{ $value }} s" }
+
+      - alert: DistrilockConnectionsRefused
+        expr: sum by (instance) (increase(distrilock_connections_total{result=~"refused|failed"}[5m])) > 0
+        labels: { severity: page }
+        annotations: { summary: "{{ $labels.instance }} refused or failed to accept connections" }
+
+      - alert: DistrilockConnectionsNearLimit
+        expr: distrilock_connections / on (instance, job) distrilock_limit{limit="connectionsMax"} > 0.8
+        for: 10m
+        labels: { severity: ticket }
+        annotations: {
+          summary: "{{ $labels.instance }} is at {{ $value | humanizePercentage }} of --connections-max",
+        }
+
+      - alert: DistrilockLimitReached
+        expr: sum by (instance, limit) (increase(distrilock_limit_refusals_total{limit!~"connections|output"}[15m])) > 0
+        labels: { severity: ticket }
+        annotations: {
+          summary: "Clients of {{ $labels.instance }} reached the {{ $labels.limit }} limit",
+        }
+
+      - alert: DistrilockSlowReaders
+        expr: sum by (instance) (increase(distrilock_slow_readers_cut_total[15m])) > 0
+        labels: { severity: ticket }
+        annotations: { summary: "{{ $labels.instance }} disconnected slow readers" }
+
+      - alert: DistrilockJobFailed
+        expr: max by (name) (distrilock_job_status{status=~"failed|postdated"}) == 1
+        labels: { severity: ticket }
+        annotations: { summary: "Job {{ $labels.name }} failed" }
+
+      - alert: DistrilockJobOverdue
+        expr: max by (name) (distrilock_job_status{status="overdue"}) == 1
+        labels: { severity: ticket }
+        annotations: { summary: "Job {{ $labels.name }} is overdue" }
+
+      - alert: DistrilockAuditFailing
+        expr: sum by (instance) (increase(distrilock_audit_records_total{result="failed"}[5m])) > 0
+        labels: { severity: page }
+        annotations: {
+          summary: "{{ $labels.instance }} cannot write its audit log; records go to the server log instead",
+        }
+
+      - alert: DistrilockReloadFailed
+        expr: sum by (instance) (increase(distrilock_reloads_total{result="failed"}[15m])) > 0
+        labels: { severity: ticket }
+        annotations: { summary: "Reload failed on {{ $labels.instance }}; the previous files remain in use" }
+
+      - alert: DistrilockDrainingLong
+        expr: distrilock_draining == 1
+        for: 5m
+        labels: { severity: ticket }
+        annotations: { summary: "{{ $labels.instance }} has been draining for over 5 minutes" }
+
+      - alert: DistrilockRestarting
+        expr: changes(process_start_time_seconds{job="distrilock"}[30m]) > 2
+        labels: { severity: page }
+        annotations: { summary: "{{ $labels.instance }} is restarting repeatedly" }
