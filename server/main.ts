@@ -5,6 +5,7 @@
  * @module
  */
 import { type Command, EXIT_CODES, type OptionSpec } from "../client/cli/command.ts";
+import { SERVER_OPTIONS } from "../client/cli/commands.ts";
 import { run } from "../client/cli/main.ts";
 
 const INIT_COMMAND: Command = {
@@ -13,9 +14,9 @@ const INIT_COMMAND: Command = {
   operands: "DIR",
   summary: "Create the certificates, keys and settings for a deployment",
   description:
-    `Writes a CA, an install script for each server and a config file for each client to DIR, and prints the next steps. The client "admin" is always created. No host is contacted.
+    `Writes a CA, an install script for each server and a config file for each client to DIR, and prints the next steps. The clients "admin" and "status" are always created, and servers store only the second. No host is contacted.
 
-Run it again on the same DIR to add clients, renew the certificates or replace a server, and after you edit DIR/access-keys. Existing keys are never replaced.`,
+Run it again on the same DIR to add clients, renew the certificates, change the servers or replace keys, and after you edit DIR/access-keys. Keys are replaced only on request.`,
   options: [
     {
       name: "servers",
@@ -31,7 +32,30 @@ Run it again on the same DIR to add clients, renew the certificates or replace a
     },
     { name: "aliases", value: "HOST,…", help: "More names for the certificates, such as a load balancer's" },
     { name: "etcd", value: "URL,…", help: "Use this etcd cluster instead of running etcd on the servers" },
+    { name: "managed-etcd", help: "Run etcd even on a single server, so that it can grow without downtime" },
+    {
+      name: "kubernetes",
+      value: "NAMESPACE/RELEASE",
+      help: "Write Secrets and values for the Helm chart instead of scripts",
+    },
+    { name: "replicas", value: "N", help: "With --kubernetes, the number of pods (default 3)" },
     { name: "renew", help: "Issue new server certificates, valid for five years" },
+    {
+      name: "replace-ca",
+      value: "STEP",
+      choices: ["trust", "switch", "retire"],
+      help: "Replace the CA and all server keys in three steps: trust, switch and retire",
+    },
+    {
+      name: "new-key",
+      value: "NAME,…",
+      help: "Give these clients a new access key; the old one stays valid",
+    },
+    {
+      name: "revoke-old-keys",
+      value: "NAME,…",
+      help: "Revoke all access keys of these clients but the newest",
+    },
   ],
   examples: [
     ["distrilock init secrets --servers lock1,lock2,lock3 --clients app1", "Set up a cluster"],
@@ -64,6 +88,7 @@ Every option can also be set in the environment or in the --config file: --http-
       run: async (_parsed, args) => await (await import("./cli/serve.ts")).serve(args),
     },
     INIT_COMMAND,
+    clusterCommand(options),
     ...storeCommands(options, OUTPUT_OPTION),
     {
       name: "access-key",
@@ -87,6 +112,41 @@ SUBJECT names the user or service. RULE grants permissions on lock names, as in 
     },
     ...(await import("./agents/commands.ts")).AGENT_COMMANDS,
   ];
+}
+
+/** `options` are those of `serve`. */
+function clusterCommand(options: readonly OptionSpec[]): Command {
+  return {
+    name: "cluster",
+    group: "operation",
+    operands: "bootstrap|add|remove|recover [HOST]",
+    summary: "Create, resize or recover a cluster",
+    description:
+      `"bootstrap" lets servers with managed etcd form a new cluster, once. All of them must be running without data.
+
+"add HOST" admits a server to such a cluster, and waits until it has caught up and votes. No lock is lost.
+
+"remove HOST" removes a server that is down, on any store, together with its managed etcd member. Exits with 1 if no server of that name is down.
+
+"recover" makes this server the only member after the majority is gone for good. It says what may be lost, and asks for confirmation.
+
+Run "bootstrap" and "recover" on a server. They accept the options of "serve", and otherwise read the settings from "distrilock init". The others connect like any client, and require the admin permission.`,
+    options: [
+      { name: "accept-data-loss", help: "With recover: do not ask for confirmation" },
+      {
+        name: "tokens-above",
+        value: "TOKEN",
+        help: "With recover: make all future fencing tokens exceed TOKEN",
+      },
+      ...SERVER_OPTIONS,
+      ...options.map(({ isAdvanced: _isAdvanced, ...option }) => ({ ...option, help: "" })),
+    ],
+    examples: [
+      ["distrilock cluster add lock4", "After installing a new server"],
+      ["distrilock cluster remove lock1", "After retiring a server"],
+    ],
+    run: async (args) => await (await import("./cli/serve.ts")).cluster(args),
+  };
 }
 
 /** The commands that work on a store directly. They accept the `options` of `serve`. */

@@ -66,7 +66,7 @@ import { randomString } from "./runtime/random_string.ts";
 import { Scheduler } from "./runtime/scheduler.ts";
 import { within } from "./runtime/within.ts";
 import type { Authenticator } from "./auth/access.ts";
-import { Administration } from "./session/administration.ts";
+import { Administration, type Roster } from "./session/administration.ts";
 import { Leases } from "./session/leases.ts";
 import type { Standby } from "./session/session.ts";
 import { type Daemons, Sessions } from "./session/sessions.ts";
@@ -111,6 +111,8 @@ export interface ServiceContext {
   readonly compactionBytesMin?: number | undefined;
   /** Opens a term's lock files. Absent if there are none. */
   readonly openLockFiles?: ((host: LockFilesHost, parts: TermParts) => LockFiles) | undefined;
+  /** Present with managed etcd. */
+  readonly roster?: Roster | undefined;
   readonly authenticator: Authenticator;
   readonly reloads: MetricSources["reloads"];
   readonly tracing?: TableObserver | undefined;
@@ -688,6 +690,7 @@ export class Service {
       batch: this.#batch,
       daemon: { version: SOFTWARE_VERSION, server, store, ...where, limits: { ...limits } },
       health: this.#health,
+      roster: this.#context.roster,
       connectionCount: () => this.connections.size,
       // Draining runs its own batch, so it must start after the request's batch.
       drain: () => queueMicrotask(requestDrain),

@@ -14,7 +14,7 @@ import { lead, lock } from "./lock.ts";
 import { once } from "./once.ts";
 import { OUTPUT_OPTION } from "./output.ts";
 import { breakLock, drain, explain, kick, ls, sessions, value, verify, watch, who } from "./requests.ts";
-import { forget, status } from "./status.ts";
+import { status } from "./status.ts";
 
 /** Connection options shared by all commands that contact a daemon. */
 export const SERVER_OPTIONS: readonly OptionSpec[] = [
@@ -618,17 +618,6 @@ The lock can be lost right after the check. For full protection, have the resour
     options: QUERY_OPTIONS,
     examples: [["distrilock drain --server distrilock://app3", "Drain app3 before powering it off"]],
     run: drain,
-  },
-  {
-    name: "forget",
-    group: "operation",
-    operands: "SERVER",
-    summary: "Stop reporting a retired server as down",
-    description:
-      "A store remembers its servers, and is degraded while one of them is down. Run this after removing a server without replacing it. etcd's membership does not change. Exits with 1 if no server of that name is down.",
-    options: SERVER_OPTIONS,
-    examples: [["distrilock forget lock4", "After shrinking a cluster"]],
-    run: forget,
   },
   {
     name: "backup",

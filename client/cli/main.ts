@@ -24,6 +24,7 @@ import { describe, flushMessages, printData, printMessage } from "./output.ts";
 export const DAEMON_COMMANDS: readonly string[] = [
   "serve",
   "init",
+  "cluster",
   "doctor",
   "repair",
   "access-key",

@@ -17,7 +17,7 @@ import { type ParsedArgs, UsageError } from "./command.ts";
 import { printMessage, process } from "./output.ts";
 
 /** Connection defaults for one-off queries, which fail fast because a user is waiting. */
-const QUERY_DEFAULTS = { reconnect: false, connectTimeoutMs: 2_000, queryOnly: true } as const;
+export const QUERY_DEFAULTS = { reconnect: false, connectTimeoutMs: 2_000, queryOnly: true } as const;
 /** Delay before a slow connection attempt is reported on a terminal. */
 const SLOW_NOTICE_MS = 1_000;
 /** The delay without a terminal, long enough that a daemon restart does not trigger cron mail. */

@@ -1,11 +1,11 @@
 /**
- * `distrilock status` and `distrilock forget`.
+ * `distrilock status`.
  *
  * @module
  */
 import type { DaemonStatus, EtcdMemberHealth, Health } from "../protocol/messages.ts";
 import { EXIT_CODES, type ParsedArgs } from "./command.ts";
-import { age, layOut, printMessage, printResult, table, type TableOptions } from "./output.ts";
+import { age, layOut, printResult, table, type TableOptions } from "./output.ts";
 import { withClient } from "./session.ts";
 
 /** Shows the status of the daemon and the health of its cluster. */
@@ -23,17 +23,6 @@ export async function status(args: ParsedArgs): Promise<number> {
     return sections.filter((text) => text !== "").join("\n");
   });
   return args.has("check") && health.state !== "healthy" ? EXIT_CODES.nothing : EXIT_CODES.ok;
-}
-
-/** Removes a retired server from the health report. */
-export async function forget(args: ParsedArgs): Promise<number> {
-  const [server = ""] = args.operands;
-  if (await withClient(args, ({ administrator }) => administrator.forget(server))) {
-    printMessage(`The cluster no longer expects server ${server}.`);
-    return EXIT_CODES.ok;
-  }
-  printMessage(`Cannot forget ${server}: no server of that name is down. See "distrilock status".`);
-  return EXIT_CODES.nothing;
 }
 
 function summaryText(found: DaemonStatus, health: Health, { isWide, width }: TableOptions): string {

@@ -28,7 +28,7 @@ export interface OperationSchema {
   /** Values for absent fields. */
   readonly defaults?: Readonly<Record<string, unknown>>;
   /** The required permission. Omitted for operations that affect only the caller's own session. */
-  readonly permission?: "read" | "acquire" | "break" | "admin";
+  readonly permission?: "read" | "acquire" | "break" | "monitor" | "admin";
   /** The fields of the response, besides `id` and `ok`. */
   readonly response: FieldSchema;
 }
@@ -475,7 +475,7 @@ export const OPERATIONS = {
   /** Returns the status of the daemon. */
   status: {
     fields: {},
-    permission: "admin",
+    permission: "monitor",
     response: {
       version: "text",
       server: "text",
@@ -492,7 +492,7 @@ export const OPERATIONS = {
   /** Checks every daemon and etcd member. */
   health: {
     fields: {},
-    permission: "admin",
+    permission: "monitor",
     response: {
       state: "healthState",
       problems: "text[]",
@@ -502,8 +502,10 @@ export const OPERATIONS = {
       etcdMembers: "etcdMemberHealth[]",
     },
   },
-  /** Stops expecting a daemon that is down. */
-  forget: { fields: { server: "text" }, permission: "admin", response: { found: "flag" } },
+  /** Admits a host to a managed etcd cluster. */
+  addServer: { fields: { server: "text" }, permission: "admin", response: { member: "text" } },
+  /** Stops expecting a daemon that is down, and removes its managed etcd member. */
+  removeServer: { fields: { server: "text" }, permission: "admin", response: { found: "flag" } },
   /** Returns a chunk of a backup file. Offset 0 takes the backup, and the last chunk has the summary. */
   backup: {
     fields: { offset: "count" },

@@ -979,7 +979,7 @@ export type ConnectedClient =
 
 /**
  * Server administration, available as `client.administrator`. Methods reject with `DENIED` without the
- * `admin` permission.
+ * `admin` permission. For `status` and `health`, the `monitor` permission is enough.
  *
  * ```ts ignore
  * for await (const { session, locks } of client.administrator.sessions()) console.log(session, locks);
@@ -1027,9 +1027,20 @@ export class Administrator {
     return health;
   }
 
-  /** Removes a retired server from {@link health}. Resolves to false if no server of that name is down. */
-  async forget(server: string): Promise<boolean> {
-    return (await this.#failover.request("forget", { server })).found;
+  /**
+   * Admits a host to a cluster with managed etcd. Resolves to the name that {@link health} gives its member,
+   * which is a learner until the host has started and caught up.
+   */
+  async addServer(server: string): Promise<string> {
+    return (await this.#failover.request("addServer", { server })).member;
+  }
+
+  /**
+   * Removes a retired server from {@link health} and from a managed etcd cluster. Resolves to false if no
+   * server of that name is down.
+   */
+  async removeServer(server: string): Promise<boolean> {
+    return (await this.#failover.request("removeServer", { server })).found;
   }
 
   /** Backs up the server's values, job records and token floor. `file` is the input of {@link restore}. */

@@ -33,7 +33,7 @@ type RequestOf<O> = Extract<CheckedRequest, { readonly op: O }>;
 export type Call =
   | JobRequest
   | RequestOf<"history" | "top" | "backup" | "restore">
-  | RequestOf<"sessions" | "kick" | "status" | "health" | "forget" | "drain">;
+  | RequestOf<"sessions" | "kick" | "status" | "health" | "addServer" | "removeServer" | "drain">;
 
 export type LeaseRequest = RequestOf<"lease" | "startAttempt" | "getLease" | "renewLease" | "releaseLease">;
 
@@ -237,8 +237,10 @@ export class Dispatcher {
         return administration.status(caller);
       case "health":
         return administration.health();
-      case "forget":
-        return administration.forget(caller, request.server);
+      case "addServer":
+        return administration.addServer(caller, request.server);
+      case "removeServer":
+        return administration.removeServer(caller, request.server);
       case "drain":
         return { closesIn: administration.drain(caller) };
       default:
@@ -286,10 +288,12 @@ export class Dispatcher {
   }
 }
 
-/** Denials are audited only for operations that affect other clients. */
+/** Denials are audited only for operations that affect or reveal other clients. */
 function deniedEvent({ op }: Pick<CheckedRequest, "op">): string | undefined {
   const permission = permissionOf(op);
-  return permission === "break" || permission === "admin" ? `denied.${op}` : undefined;
+  return permission === "break" || permission === "admin" || permission === "monitor"
+    ? `denied.${op}`
+    : undefined;
 }
 
 function auditedArguments(request: Command | LeaseRequest): LogFields {

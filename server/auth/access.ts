@@ -8,8 +8,11 @@ import type { ClientProfile } from "../../client/protocol/messages.ts";
 import { clientText, isAccessKeyText } from "../../client/protocol/text.ts";
 import { refuse } from "../runtime/refusal.ts";
 
-/** The permissions: see who holds a name, lock it, break other clients' locks, and administer the daemon. */
-export const PERMISSIONS = ["read", "acquire", "break", "admin"] as const;
+/**
+ * The permissions: see who holds a name, lock it, break other clients' locks, see the daemon's status and
+ * health, and administer the daemon. `admin` includes `monitor`.
+ */
+export const PERMISSIONS = ["read", "acquire", "break", "monitor", "admin"] as const;
 
 export type Permission = typeof PERMISSIONS[number];
 

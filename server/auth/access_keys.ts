@@ -379,8 +379,8 @@ export function parseRule(text: string): readonly Rule[] | RuleFault {
     if (!permission) {
       return { fault: `unknown permission ${JSON.stringify(field)} (expected ${PERMISSIONS.join(", ")})` };
     }
-    if (permission === "admin" && shape !== "*") {
-      return { fault: 'admin applies to the whole server, so its pattern must be "*"' };
+    if ((permission === "admin" || permission === "monitor") && shape !== "*") {
+      return { fault: `${permission} applies to the whole server, so its pattern must be "*"` };
     }
     rules.push({ permission, allows: not === "", pattern, whole });
   }

@@ -48,8 +48,9 @@ export function denialOf(access: Access, request: Scope): Denial | undefined {
   const permission = permissionOf(op);
   if (permission === undefined) return undefined;
   const lacks = `lacks the ${permission} permission`;
-  if (permission === "admin") {
-    return access.allows(permission, WHOLE_DAEMON) ? undefined : deny(access, `run "${op}"`, lacks);
+  if (permission === "admin" || permission === "monitor") {
+    const isAllowed = access.allows(permission, WHOLE_DAEMON) || access.allows("admin", WHOLE_DAEMON);
+    return isAllowed ? undefined : deny(access, `run "${op}"`, lacks);
   }
   const verb = VERBS[op] ?? op;
   if (prefix !== undefined) {

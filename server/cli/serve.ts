@@ -3,7 +3,7 @@
  * errors.
  *
  * Exit codes (sysexits.h): 0 after a regular stop, 64 for an invalid flag, 69 when the daemon cannot start,
- * 70 after an internal error.
+ * 70 after an internal error, 75 when the daemon must be restarted.
  *
  * @module
  */
@@ -43,6 +43,8 @@ import { DirectoryError } from "../store/directory/errors.ts";
 
 /** Exit code after an internal error. */
 const EXIT_INTERNAL_ERROR = 70;
+/** Exit code that makes systemd and container runtimes restart the daemon. */
+const EXIT_RESTART = 75;
 
 /**
  * Signals within this window count as one. Wrappers such as `deno task` and timeout(1) forward signals that
@@ -148,6 +150,13 @@ export async function repair(args: ParsedArgs): Promise<number> {
     await printData(await runRepair(config, parseToken(args.text("tokens-above"))));
     return EXIT_CODES.ok;
   });
+}
+
+/** Runs `distrilock cluster`. Resolves to the exit code. */
+export async function cluster(args: ParsedArgs): Promise<number> {
+  return await reportStartErrors(async () =>
+    await (await import("./cluster.ts")).runCluster(args, readEnvironment)
+  );
 }
 
 /** Returns a watch for each component of {@link Daemon.reloads} that reads files. */
@@ -338,10 +347,14 @@ async function startMember(
   checkCaBundle(options.tls?.().ca);
   const [ours, ...others] = options.endpoints as [string, ...string[]];
   const own = new GrpcCalls({ ...options, endpoints: [ours] });
-  return await Member.start(cluster, {
-    directory: new MemberDirectory(cluster, libc),
+  const { recoverIfRequested } = await import("../cluster/managed/recovery.ts");
+  const directory = new MemberDirectory(cluster, libc);
+  const member = await Member.start(cluster, {
+    directory,
     peers: new Peers(cluster),
     membership: new GrpcMembership({ ...options, endpoints: others }),
+    ownMembership: new GrpcMembership(options),
+    recover: () => recoverIfRequested(config, cluster, { directory, log }),
     async status() {
       const status = await own.status();
       return "hasLeader" in status ? status : undefined;
@@ -349,4 +362,11 @@ async function startMember(
     log,
     onBroken,
   });
+  // Nothing that this process knows about the cluster is valid after a recovery.
+  member.untilRecoveryRequested().then(async () => {
+    log.warn("etcd.recovery_requested", { finding: "Exiting, so that the next start recovers the cluster." });
+    await member.stop();
+    Deno.exit(EXIT_RESTART);
+  }).catch(onBroken);
+  return member;
 }

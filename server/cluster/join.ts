@@ -4,19 +4,23 @@
  * @module
  */
 import type { Libc } from "../../ffi/libc.ts";
-import { type Config, peerAddressOf } from "../config/config.ts";
+import { type Config, managedCluster, peerAddressOf } from "../config/config.ts";
 import { PROBE_TIMEOUT_MS } from "../observe/health_monitor.ts";
 import type { ServiceContext } from "../service.ts";
 import { EtcdElection, type EtcdElectionOptions } from "../store/etcd/election.ts";
+import { GrpcMembership } from "../store/etcd/grpc_calls.ts";
 import { Keys } from "../store/etcd/keys.ts";
 import { EtcdProbe } from "../observe/etcd_probe.ts";
 import { openCluster } from "./etcd_client.ts";
+import { EtcdRoster } from "./managed/roster.ts";
 import { ClusterNode, stepDownMsOf } from "./node.ts";
 
 /** The connection to etcd, which the node closes when it stops. */
 export interface EtcdConnection extends Pick<EtcdElectionOptions, "calls" | "sizes"> {
   /** Absent with a simulated etcd, which has no members. */
   readonly probe?: EtcdProbe;
+  /** Present with managed etcd. */
+  readonly membership?: GrpcMembership;
 }
 
 /** See `ClusterNode.start`. Also rejects if a credential file cannot be read. */
@@ -24,13 +28,17 @@ export async function joinCluster(context: ServiceContext, libc: Libc | undefine
   const { config, limits, log } = context;
   const calls = openCluster(config, limits.etcdCallMs, { log, tune: (port) => libc?.tuneSocket(port, 0) });
   const probe = new EtcdProbe({ ...calls.options, callMs: PROBE_TIMEOUT_MS });
-  return await joinThrough(context, { calls, probe });
+  const cluster = managedCluster(config);
+  if (!cluster) return await joinThrough(context, { calls, probe });
+  const membership = new GrpcMembership(calls.options);
+  const roster = new EtcdRoster(cluster, membership);
+  return await joinThrough({ ...context, roster }, { calls, probe, membership });
 }
 
 /** Like {@link joinCluster}, with a given connection. */
 export async function joinThrough(
   context: ServiceContext,
-  { probe, ...connection }: EtcdConnection,
+  { probe, membership, ...connection }: EtcdConnection,
 ): Promise<ClusterNode> {
   const { config, clock, limits, log } = context;
   const tls = usesTls(config) ? (await import("../net/certificates.ts")).createPeerCertificate() : undefined;
@@ -38,6 +46,7 @@ export async function joinThrough(
   const stepDownMs = stepDownMsOf(limits.clusterValidityMs);
   const election = new EtcdElection({ ...connection, keys, clock, limits, log, stepDownMs });
   election.resources.use(probe);
+  election.resources.use(membership);
   const certificateExpires = () =>
     Math.min(context.certificateExpires(), probe?.certificateExpires() ?? Infinity);
   return await ClusterNode.start({ ...context, certificateExpires }, {

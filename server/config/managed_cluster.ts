@@ -24,7 +24,7 @@ export interface ManagedCluster {
   readonly self: MemberHost;
   /** Directory of the member; created if missing. */
   readonly directory: string;
-  /** Whether a new cluster may be bootstrapped. */
+  /** Whether a new cluster may be bootstrapped without `distrilock cluster bootstrap`. */
   readonly bootstrap: boolean;
   /** Paths of the PEM files for both client and peer connections. Undefined disables TLS. */
   readonly tls: { readonly ca: string; readonly cert: string; readonly key: string } | undefined;
@@ -46,6 +46,8 @@ export interface StartPlan {
   /** `new` bootstraps the cluster. `existing` is for a member that has data or was added by its peers. */
   readonly state: "new" | "existing";
   readonly members: readonly InitialMember[];
+  /** If set, the member drops all others, and serves clients only on this port. */
+  readonly recoveryPort?: number;
 }
 
 /** Distinguishes the cluster from others that were bootstrapped by mistake at the same addresses. */
@@ -108,7 +110,10 @@ export function checkCaBundle(pem = ""): void {
 }
 
 /** Returns etcd's command-line arguments. */
-export function memberArguments(cluster: ManagedCluster, { state, members }: StartPlan): string[] {
+export function memberArguments(
+  cluster: ManagedCluster,
+  { state, members, recoveryPort }: StartPlan,
+): string[] {
   const { self, tls } = cluster;
   const [client, peer] = [clientUrl(cluster, self), peerUrl(cluster, self)];
   const listen = { host: listenHost(self), port: self.port };
@@ -117,7 +122,7 @@ export function memberArguments(cluster: ManagedCluster, { state, members }: Sta
     "data-dir": dataDirectory(cluster),
     // Pin the default path, because the daemon looks there to decide whether the member has history.
     "wal-dir": logDirectory(cluster),
-    "listen-client-urls": clientUrl(cluster, listen),
+    "listen-client-urls": clientUrl(cluster, { ...listen, port: recoveryPort ?? self.port }),
     "advertise-client-urls": client,
     "listen-peer-urls": peerUrl(cluster, listen),
     "initial-advertise-peer-urls": peer,
@@ -137,6 +142,7 @@ export function memberArguments(cluster: ManagedCluster, { state, members }: Sta
     // exits on a broken pipe only for descriptors 1 and 2 (os/signal, "SIGPIPE").
     "log-outputs": "/dev/stderr",
     "log-level": "warn",
+    ...(recoveryPort !== undefined && { "force-new-cluster": "true" }),
   };
   const secure = tls && {
     "cert-file": tls.cert,

@@ -239,7 +239,11 @@ export const OPTIONS = {
   /** May be omitted for a single-host cluster. */
   etcdSelf: { form: MEMBER_HOST, help: "This host's entry in --etcd-managed" },
   etcdData: { form: PATH, help: "Data directory for managed etcd, created if missing (default ./etcd)" },
-  bootstrap: { form: SWITCH, initial: "false", help: "Create the managed cluster if no host has data yet" },
+  bootstrap: {
+    form: SWITCH,
+    initial: "false",
+    help: 'Create the managed cluster if no host has data. In production, use "distrilock cluster bootstrap"',
+  },
   /** Null for the default, see `peerAddressOf`. */
   peerAddress: {
     form: PEER_ADDRESS,

@@ -10,12 +10,21 @@ import { refuse } from "../runtime/refusal.ts";
 import { auditFields, type Caller, type Session } from "./session.ts";
 import type { Sessions } from "./sessions.ts";
 
+/** The members of a managed etcd cluster. Both methods are idempotent, and can reject with a Refusal. */
+export interface Roster {
+  /** Admits a host as a learner, and resolves to the name of its member. */
+  add(server: string): Promise<string>;
+  /** Removes a host's member, unless it is running. */
+  remove(server: string): Promise<"removed" | "running" | "unknown">;
+}
+
 export interface AdministrationOptions {
   readonly sessions: Sessions;
   readonly batch: (work: () => void) => void;
   /** The part of the status that never changes while the daemon runs. */
   readonly daemon: Pick<DaemonStatus, "version" | "server" | "store" | "directory" | "limits">;
   readonly health: { check(): Promise<Health>; forget(server: string): Promise<boolean> };
+  readonly roster?: Roster | undefined;
   readonly connectionCount: () => number;
   /** Schedules a drain of this daemon, unless one is in progress. */
   readonly drain: () => void;
@@ -81,11 +90,27 @@ export class Administration {
     return this.#options.health.check();
   }
 
-  /** Stops expecting a server that is down. */
-  async forget(caller: Caller, server: string): Promise<{ readonly found: boolean }> {
-    const { sessions, health } = this.#options;
-    const found = await health.forget(server);
-    if (found) sessions.audit("daemon.forget", { ...auditFields(caller), server });
+  /** Admits a server to a managed cluster [P-167]. */
+  async addServer(caller: Caller, server: string): Promise<{ readonly member: string }> {
+    const { sessions, roster } = this.#options;
+    if (!roster) {
+      refuse("UNSUPPORTED", `Cannot add ${server}: without --etcd-managed, a server joins when it starts.`);
+    }
+    const member = await roster.add(server);
+    sessions.audit("cluster.add", { ...auditFields(caller), server });
+    return { member };
+  }
+
+  /** Stops expecting a server that is down, and removes its managed etcd member. */
+  async removeServer(caller: Caller, server: string): Promise<{ readonly found: boolean }> {
+    const { sessions, health, roster } = this.#options;
+    const member = await roster?.remove(server);
+    if (member === "running") return { found: false };
+    let found = await health.forget(server);
+    // A member has its host's full name, whereas a server's default name has no domain.
+    if (member === "removed" && !found) await health.forget(server.split(/[.:]/)[0]!);
+    found ||= member === "removed";
+    if (found) sessions.audit("cluster.remove", { ...auditFields(caller), server });
     return { found };
   }
 

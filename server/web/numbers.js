@@ -26,7 +26,7 @@ export class Numbers {
 
   /**
    * @param {Counts | undefined} counts
-   * @param {DaemonStatistics | undefined} statistics Undefined without the admin permission.
+   * @param {DaemonStatistics | undefined} statistics Undefined without the monitor permission.
    */
   show(counts, statistics) {
     const { samples = [], step = MINUTE_MS } = statistics ?? {};

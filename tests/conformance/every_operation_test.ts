@@ -35,7 +35,8 @@ const RULES = {
   "without-read": "acquire,break,admin:*",
   "without-acquire": "read,break,admin:*",
   "without-break": "read,acquire,admin:*",
-  "without-admin": "read,acquire,break:*",
+  "without-monitor": "read,acquire,break:*",
+  "without-admin": "read,acquire,break,monitor:*",
 };
 type Subject = keyof typeof RULES;
 
@@ -227,9 +228,10 @@ function nativeCases({ held: { session, lock, token }, lease }: Scene): Cases<ob
       removeJob: requires("break", { name: "active-job" }),
       sessions: requires("admin", {}),
       kick: requires("admin", { session, reason: "test" }),
-      status: requires("admin", {}),
-      health: requires("admin", {}),
-      forget: requires("admin", { server: "a" }),
+      status: requires("monitor", {}),
+      health: requires("monitor", {}),
+      addServer: requires("admin", { server: "a" }),
+      removeServer: requires("admin", { server: "a" }),
       backup: requires("admin", { offset: 0 }),
       restore: requires("admin", { offset: 0, data: "" }),
       drain: requires("admin", {}),
@@ -338,9 +340,9 @@ function guardedRoutes({ held: { session, token } }: Scene): Cases<HttpCall>["gu
     "POST /v1/jobs/pause": requires("break", { query: "name=active-job" }),
     "POST /v1/jobs/resume": requires("break", { query: "name=paused-job" }),
     "DELETE /v1/jobs": requires("break", { query: "name=active-job" }),
-    "GET /v1/status": requires("admin", {}),
-    "GET /v1/statistics": requires("admin", {}),
-    "GET /v1/health": requires("admin", {}),
+    "GET /v1/status": requires("monitor", {}),
+    "GET /v1/statistics": requires("monitor", {}),
+    "GET /v1/health": requires("monitor", {}),
     "GET /v1/sessions": requires("admin", {}),
     "POST /v1/kick": requires("admin", { body: { session, reason: "test" } }),
     "POST /v1/drain": requires("admin", {}),
@@ -478,7 +480,7 @@ testInterface<string>("GoDistLock", {
       TRY: requires("acquire", "free 60000"),
       IS: requires("read", "held"),
       // The statistics about other clients, `sessions` and `locks`, are left out.
-      STATS: requires("admin", "", { outcome: "version guarantee draining own-locks own-waits" }),
+      STATS: requires("monitor", "", { outcome: "version guarantee draining own-locks own-waits" }),
     },
     ownLocksOnly: {
       OFF: { request: "held", outcome: "NO" },

@@ -341,7 +341,7 @@ export class TextHandler implements ProtocolHandler, SessionListener {
       version: SOFTWARE_VERSION,
       guarantee: store.guarantee,
       draining: Number(drain.hasBegun),
-      // Statistics about other clients require the admin permission.
+      // Statistics about other clients require the monitor permission.
       ...(denialOf(access, { op: "status" }) ? {} : { sessions: size, locks: store.table.lockCount }),
       "own-locks": this.#held.size,
       "own-waits": this.#waits.size,

@@ -282,17 +282,18 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
   }),
   operation("getHealth", "GET /v1/health", {
     summary: "Check the health of the cluster",
-    description: "Checks every server and etcd member. Requires the admin permission.",
+    description: "Checks every server and etcd member. Requires the monitor or admin permission.",
     response: "Health",
   }),
   operation("getStatus", "GET /v1/status", {
     summary: "Get the server status",
-    description: "Returns the version, store, limits and usage. Requires the admin permission.",
+    description: "Returns the version, store, limits and usage. Requires the monitor or admin permission.",
     response: "Status",
   }),
   operation("getStatistics", "GET /v1/statistics", {
     summary: "Get recent lock statistics",
-    description: "Returns samples for the last ten minutes, oldest first. Requires the admin permission.",
+    description:
+      "Returns samples for the last ten minutes, oldest first. Requires the monitor or admin permission.",
     response: "Statistics",
   }),
   operation("drainServer", "POST /v1/drain", {

@@ -4,14 +4,15 @@
  *
  * @module
  */
-import { existsSync, mkdirSync, readdirSync, readFileSync, renameSync, writeFileSync } from "node:fs";
-import { dirname, join } from "node:path";
+import { existsSync, mkdirSync, readdirSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
+import { basename, dirname, join } from "node:path";
 import { UsageError } from "../../../client/cli/command.ts";
 
 /** File names are relative to the directory. Every method can throw an operating system error. */
 export class Directory {
   readonly #root: string;
   readonly #changes = new Map<string, string>();
+  readonly #removals = new Set<string>();
 
   constructor(root: string) {
     this.#root = root;
@@ -21,9 +22,11 @@ export class Directory {
     return join(this.#root, name);
   }
 
-  /** Returns the saved entries of a folder, or none if the folder does not exist. */
+  /** Returns the entries of a folder, including unsaved files. */
   list(folder: string): string[] {
-    return existsSync(this.path(folder)) ? readdirSync(this.path(folder)) : [];
+    const saved = existsSync(this.path(folder)) ? readdirSync(this.path(folder)) : [];
+    const unsaved = [...this.#changes.keys()].filter((name) => dirname(name) === folder);
+    return [...new Set([...saved, ...unsaved.map((name) => basename(name))])];
   }
 
   has(name: string): boolean {
@@ -48,6 +51,11 @@ export class Directory {
     if (!this.has(name) || this.read(name) !== text) this.#changes.set(name, text);
   }
 
+  /** Deletes a file after all changes have been saved. */
+  remove(name: string): void {
+    this.#removals.add(name);
+  }
+
   isChanged(name: string): boolean {
     return this.#changes.has(name);
   }
@@ -60,5 +68,6 @@ export class Directory {
       writeFileSync(`${path}.new`, text, { mode: 0o600 });
       renameSync(`${path}.new`, path);
     }
+    for (const name of this.#removals) rmSync(this.path(name), { force: true });
   }
 }

@@ -10,18 +10,40 @@ import { EXIT_CODES, type ParsedArgs, UsageError } from "../../../client/cli/com
 import { printData, printMessage } from "../../../client/cli/output.ts";
 import { type ClientConfig, parseClientConfig } from "../../../client/typescript/client_config.ts";
 import unit from "../../../deploy/systemd/distrilock.service" with { type: "text" };
-import { createCa, createPrivateKey, createServerCertificate } from "../../net/certificates.ts";
+import {
+  createCa,
+  createPrivateKey,
+  createServerCertificate,
+  type Identity,
+} from "../../net/certificates.ts";
 import { assert } from "../../runtime/assert.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
 import { newAccessKey, parseAccessKeys, SUBJECT } from "../../auth/access_keys.ts";
 import { accessKeyLine } from "../access_key.ts";
+import { kubernetesSecrets, kubernetesValues } from "./kubernetes.ts";
+import { replaceAccessKey, replaceCa, revokeOldKeys, signingCa } from "./rotation.ts";
 import { Directory } from "./directory.ts";
 import installer from "./install.sh" with { type: "text" };
-import { certificateHosts, serverEnvironment, type Topology, updateTopology, urlHost } from "./topology.ts";
+import {
+  certificateHosts,
+  clientHosts,
+  isManaged,
+  serverEnvironment,
+  type Topology,
+  updateTopology,
+  urlHost,
+} from "./topology.ts";
 
 const TOPOLOGY_FILE = "topology.json";
 const ADMIN = "admin";
 const ADMIN_RULES = ["read,acquire,break,admin:*"];
+/** The only client whose key is on the servers. */
+const STATUS = "status";
+const STATUS_RULES = ["monitor:*"];
+/** The owner of the certificate that all pods share. */
+const PODS = "pods";
+const SECRETS_FILE = "kubernetes/secrets.json";
+const VALUES_FILE = "kubernetes/values.json";
 const CLIENT_RULES = ["read,acquire:*"];
 /** Ends a here-document in the installer. */
 const DELIMITER = "END_OF_FILE";
@@ -34,9 +56,10 @@ const DELIMITER = "END_OF_FILE";
 export async function init(args: ParsedArgs): Promise<number> {
   const directory = new Directory(args.operands[0]!);
   try {
-    const topology = update(directory, args);
+    const previous = directory.has(TOPOLOGY_FILE) ? directory.parse(TOPOLOGY_FILE, parseTopology) : undefined;
+    const topology = update(directory, previous, args);
     directory.save();
-    await printData(nextSteps(directory, topology));
+    await printData(nextSteps(directory, previous, topology));
     return EXIT_CODES.ok;
   } catch (error) {
     if (!isSystemError(error)) throw error;
@@ -45,42 +68,69 @@ export async function init(args: ParsedArgs): Promise<number> {
   }
 }
 
-function update(directory: Directory, args: ParsedArgs): Topology {
-  const previous = directory.has(TOPOLOGY_FILE) ? directory.parse(TOPOLOGY_FILE, parseTopology) : undefined;
+function update(directory: Directory, previous: Topology | undefined, args: ParsedArgs): Topology {
   const topology = updateTopology(previous, args);
   if (!previous) create(directory);
   directory.parse("access-keys", parseAccessKeys);
-  if (previous && previous.servers.join() !== topology.servers.join()) {
-    for (const name of clientNames(directory)) {
-      directory.write(
-        clientFile(name),
-        toJson({ ...readClient(directory, name), servers: urlsOf(topology.servers) }),
-      );
-    }
+  const previousCas = directory.read("ca.pem");
+  const step = args.text("replace-ca");
+  if (step) replaceCa(directory, step);
+  for (const name of clientNames(directory)) {
+    const client = readClient(directory, name);
+    const servers = previous?.servers.join() === topology.servers.join()
+      ? client.servers
+      : urlsOf(clientHosts(topology));
+    // A client that trusts the operator's own certificate keeps its `ca`.
+    const ca = client.ca === previousCas ? { ca: directory.read("ca.pem") } : {};
+    const updated = { ...client, servers, ...ca };
+    if (toJson(updated) !== toJson(client)) directory.write(clientFile(name), toJson(updated));
   }
-  if (!directory.has(clientFile(ADMIN))) addClient(directory, topology, ADMIN, ADMIN_RULES);
-  const clients = args.text("clients")?.split(",") ?? [];
-  const rules = args.texts("allow");
-  if (rules.length > 0 && clients.length === 0) throw new UsageError("Option --allow requires --clients.");
-  for (const name of clients) {
-    addClient(directory, topology, name.trim(), rules.length > 0 ? rules : CLIENT_RULES);
-  }
+  updateClients(directory, topology, args);
 
-  const renewsAll = args.has("renew") || previous?.aliases.join() !== topology.aliases.join();
-  for (const server of topology.servers) {
+  for (const server of topology.kubernetes ? [PODS] : topology.servers) {
+    const isKnown = previous?.kubernetes || previous?.servers.includes(server);
+    const hosts = certificateHosts(topology, server);
+    const isCurrent = previous && isKnown && certificateHosts(previous, server).join() === hosts.join();
     const isComplete = ["key.pem", "cert.pem"].every((name) => directory.has(serverFile(server, name)));
-    const isNew = !previous?.servers.includes(server);
-    if (renewsAll || isNew || !isComplete) issueCertificate(directory, topology, server);
-    writeBundle(directory, topology, server);
+    if (args.has("renew") || step === "switch" || !isCurrent || !isComplete) {
+      issueCertificate(directory, server, hosts);
+    }
+    if (topology.kubernetes) writeManifests(directory, topology);
+    else writeBundle(directory, topology, server);
   }
   // Saved last, so that an interrupted change of the topology can be repeated.
   directory.write(TOPOLOGY_FILE, toJson(topology));
   return topology;
 }
 
+function updateClients(directory: Directory, topology: Topology, args: ParsedArgs): void {
+  const namesIn = (option: string) => args.text(option)?.split(",").map((name) => name.trim()) ?? [];
+  if (!directory.has(clientFile(ADMIN))) addClient(directory, topology, ADMIN, ADMIN_RULES);
+  if (!directory.has(clientFile(STATUS))) addClient(directory, topology, STATUS, STATUS_RULES);
+  const rules = args.texts("allow");
+  if (rules.length > 0 && !args.text("clients")) throw new UsageError("Option --allow requires --clients.");
+  for (const name of namesIn("clients")) {
+    addClient(directory, topology, name, rules.length > 0 ? rules : CLIENT_RULES);
+  }
+  const existing = (name: string) => {
+    if (clientNames(directory).includes(name)) return readClient(directory, name);
+    throw new UsageError(`Client "${name}" does not exist: there is no ${directory.path(clientFile(name))}.`);
+  };
+  for (const name of namesIn("new-key")) {
+    const client = existing(name);
+    directory.write(
+      clientFile(name),
+      toJson({ ...client, accessKey: replaceAccessKey(directory, name, client) }),
+    );
+  }
+  for (const name of namesIn("revoke-old-keys")) revokeOldKeys(directory, name, existing(name));
+}
+
 function parseTopology(text: string): Topology {
-  const { servers, aliases, etcd } = JSON.parse(text);
-  if ([servers, aliases, etcd].every(Array.isArray)) return { servers, aliases, etcd };
+  const { servers, aliases, etcd, managedEtcd, kubernetes } = JSON.parse(text);
+  if ([servers, aliases, etcd].every(Array.isArray)) {
+    return { servers, aliases, etcd, managedEtcd, kubernetes };
+  }
   throw new TypeError('expected the lists "servers", "aliases" and "etcd".');
 }
 
@@ -103,7 +153,7 @@ function create(directory: Directory): void {
 
 function addClient(
   directory: Directory,
-  { servers }: Topology,
+  topology: Topology,
   name: string,
   rules: readonly string[],
 ): void {
@@ -115,30 +165,43 @@ function addClient(
   const file = clientFile(name);
   if (directory.has(file)) {
     throw new UsageError(
-      `Client "${name}" already exists. To give it a second key, move ${directory.path(file)} away first.`,
+      `Client "${name}" already exists. To replace its key, use --new-key.`,
     );
   }
   const accessKey = newAccessKey();
   const line = accessKeyLine(accessKey, [name, ...rules]);
   directory.write("access-keys", `${directory.read("access-keys").trimEnd()}\n${line}`);
-  directory.write(file, toJson({ servers: urlsOf(servers), accessKey, ca: directory.read("ca.pem") }));
+  directory.write(
+    file,
+    toJson({ servers: urlsOf(clientHosts(topology)), accessKey, ca: directory.read("ca.pem") }),
+  );
 }
 
-/** Keeps an existing private key, so that a running server never sees a mismatched pair. */
-function issueCertificate(directory: Directory, topology: Topology, server: string): void {
-  const keyFile = serverFile(server, "key.pem");
-  if (!directory.has(keyFile)) directory.write(keyFile, createPrivateKey());
-  directory.parse(keyFile, parsePrivateKey);
-  const caCertificate = directory.parse("ca.pem", (pem) => new X509Certificate(pem));
-  if (!caCertificate.checkPrivateKey(directory.parse("ca.key", parsePrivateKey))) {
-    throw new UsageError(`Cannot use ${directory.path("ca.key")}: it is not the key of ca.pem.`);
+/** Keeps an existing private key, unless it was certified by another CA, whose keys may have leaked. */
+function issueCertificate(directory: Directory, server: string, hosts: readonly string[]): void {
+  const [keyFile, certificateFile] = [serverFile(server, "key.pem"), serverFile(server, "cert.pem")];
+  const ca = signingCa(directory);
+  const isSignedBy = ({ certificate }: Identity) =>
+    directory.parse(certificateFile, (pem) => new X509Certificate(pem)).issuer ===
+      new X509Certificate(certificate).subject;
+  if (!directory.has(keyFile) || !directory.has(certificateFile) || !isSignedBy(ca)) {
+    directory.write(keyFile, createPrivateKey());
   }
-  const ca = { certificate: directory.read("ca.pem"), key: directory.read("ca.key") };
-  const hosts = certificateHosts(topology, server);
-  directory.write(
-    serverFile(server, "cert.pem"),
-    createServerCertificate(ca, directory.read(keyFile), hosts, Date.now()),
-  );
+  directory.parse(keyFile, parsePrivateKey);
+  directory.write(certificateFile, createServerCertificate(ca, directory.read(keyFile), hosts, Date.now()));
+}
+
+/** Writes the Secrets that the Helm chart expects, and the values that refer to them. */
+function writeManifests(directory: Directory, topology: Topology): void {
+  const secrets = kubernetesSecrets(topology.kubernetes!, {
+    ca: directory.read("ca.pem"),
+    certificate: directory.read(serverFile(PODS, "cert.pem")),
+    key: directory.read(serverFile(PODS, "key.pem")),
+    accessKeys: directory.read("access-keys"),
+    clients: new Map(clientNames(directory).map((name) => [name, readClient(directory, name)])),
+  });
+  directory.write(SECRETS_FILE, toJson(secrets));
+  directory.write(VALUES_FILE, toJson(kubernetesValues(topology.kubernetes!, topology)));
 }
 
 /** Writes a script that contains and installs all files of a server. */
@@ -149,8 +212,8 @@ function writeBundle(directory: Directory, topology: Topology, server: string): 
     "ca.pem": directory.read("ca.pem"),
     "cert.pem": directory.read(serverFile(server, "cert.pem")),
     "key.pem": directory.read(serverFile(server, "key.pem")),
-    // On a server, commands such as `drain` must reach that server.
-    "client.json": toJson({ ...readClient(directory, ADMIN), servers: urlsOf([server]) }),
+    // On a server, `status --check` must reach that server.
+    "client.json": toJson({ ...readClient(directory, STATUS), servers: urlsOf([server]) }),
     "distrilock.service": unit,
   };
   const commands = Object.entries(files).map(([name, text]) => {
@@ -162,17 +225,66 @@ function writeBundle(directory: Directory, topology: Topology, server: string): 
   directory.write(serverFile(server, "install.sh"), script);
 }
 
-function nextSteps(directory: Directory, topology: Topology): string {
+function nextSteps(directory: Directory, previous: Topology | undefined, topology: Topology): string {
+  const steps = (topology.kubernetes ? kubernetesSteps : hostSteps)(directory, previous, topology);
+  if (!steps) return `${directory.path(".")} is up to date.\n`;
+  const paragraphs = Object.entries(steps)
+    .filter(([, lines]) => lines.length > 0)
+    .map(([heading, lines]) => [heading, ...lines].join("\n  "));
+  const summary = `Wrote ${directory.path(".")}. Keep this directory private, and back it up.`;
+  return `${[summary, ...paragraphs].join("\n\n")}\n`;
+}
+
+/** Commands by heading. */
+type Steps = Readonly<Record<string, readonly string[]>>;
+
+function kubernetesSteps(
+  directory: Directory,
+  previous: Topology | undefined,
+  topology: Topology,
+): Steps | undefined {
+  if (![SECRETS_FILE, VALUES_FILE].some((file) => directory.isChanged(file))) return undefined;
+  const { namespace, name } = topology.kubernetes!;
+  return {
+    "Create or update the Secrets:": [
+      `kubectl apply --server-side -f ${shellWord(directory.path(SECRETS_FILE))}`,
+    ],
+    "Deploy the chart with these values, which contain no secrets:": [shellWord(directory.path(VALUES_FILE))],
+    "Once the pods are running, create the cluster:": !previous && isManaged(topology)
+      ? [`kubectl -n ${namespace} exec ${name}-0 -- distrilock cluster bootstrap`]
+      : [],
+  };
+}
+
+function hostSteps(
+  directory: Directory,
+  previous: Topology | undefined,
+  topology: Topology,
+): Steps | undefined {
   const path = (name: string) => shellWord(directory.path(name));
   const servers = topology.servers.filter((server) => directory.isChanged(serverFile(server, "install.sh")));
   const clients = clientNames(directory).filter((name) =>
-    name !== ADMIN && directory.isChanged(clientFile(name))
+    name !== ADMIN && name !== STATUS && directory.isChanged(clientFile(name))
   );
-  if (servers.length + clients.length === 0) return `${directory.path(".")} is up to date.\n`;
-  const steps = {
-    "Install or update the servers:": servers.map((server) =>
-      `ssh root@${server} sh <${path(serverFile(server, "install.sh"))}`
-    ),
+  const added = topology.servers.filter((server) =>
+    previous && isManaged(topology) && !previous.servers.includes(server)
+  );
+  if (servers.length + clients.length + added.length === 0) return undefined;
+  const install = (server: string) => `ssh root@${server} sh <${path(serverFile(server, "install.sh"))}`;
+  const restarts = previous &&
+    (directory.isChanged("ca.pem") || previous.servers.join() !== topology.servers.join());
+  const heading = restarts
+    ? 'Update the servers one at a time, and wait for "distrilock status --check" after each restart:'
+    : "Install or update the servers:";
+  return {
+    "Add the new servers:": added.flatMap((server) => [
+      install(server),
+      `distrilock cluster add ${shellWord(urlHost(server))} --client-config ${path(clientFile(ADMIN))}`,
+    ]),
+    [heading]: servers.filter((server) => !added.includes(server)).map(install),
+    "Create the cluster:": !previous && isManaged(topology)
+      ? [`ssh root@${servers[0]} distrilock cluster bootstrap`]
+      : [],
     "Copy each client's file to /etc/distrilock/client.json on its host, and chown it to the application's user:":
       clients.map((name) => path(clientFile(name))),
     "Check the result:": [
@@ -182,11 +294,6 @@ function nextSteps(directory: Directory, topology: Topology): string {
       `https://${urlHost(topology.servers[0]!)}:13124/`,
     ],
   };
-  const paragraphs = Object.entries(steps)
-    .filter(([, lines]) => lines.length > 0)
-    .map(([heading, lines]) => [heading, ...lines].join("\n  "));
-  const summary = `Wrote ${directory.path(".")}. Keep this directory private, and back it up.`;
-  return `${[summary, ...paragraphs].join("\n\n")}\n`;
 }
 
 function shellWord(text: string): string {
@@ -215,6 +322,6 @@ function urlsOf(servers: readonly string[]): string[] {
   return servers.map((server) => `distrilocks://${urlHost(server)}`);
 }
 
-function toJson(value: ClientConfig | Topology): string {
+function toJson(value: object): string {
   return `${JSON.stringify(value, null, 2)}\n`;
 }

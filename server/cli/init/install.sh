@@ -33,8 +33,10 @@ main() {
   cd "$staging"
   unpack
 
-  if [ -e ../key.pem ] && ! cmp -s key.pem ../key.pem; then
-    fail "This host has another server's private key. To replace its credentials, remove /etc/distrilock/key.pem."
+  # A new key is expected only for the same server, once it trusts the CA that has certified the key.
+  if [ -e ../key.pem ] && ! cmp -s key.pem ../key.pem &&
+    ! { cmp -s ca.pem ../ca.pem && grep -qxF "$(grep '^# Server: ' init.env)" ../init.env; }; then
+    fail "This host has another server's private key, or has missed a step of --replace-ca. To replace its credentials, remove /etc/distrilock/key.pem."
   fi
   if [ ! -e ../key.pem ] && grep -q '^DISTRILOCK_ETCD' init.env && systemctl -q is-active distrilock; then
     fail "This host runs another server, whose data the cluster would not have. Back it up, then run: systemctl stop distrilock"
@@ -43,11 +45,11 @@ main() {
   if grep -q '^DISTRILOCK_ETCD_MANAGED=' init.env; then
     command -v etcd >/dev/null || fail "Install etcd first."
     ! systemctl -q is-active etcd || fail "The etcd service uses our ports. Run: systemctl disable --now etcd"
-    # A new member is not ready until the other members have been installed.
+    # A new member is not ready until the cluster has been bootstrapped, or has added it.
     start="start --no-block"
   fi
-  # The server reloads its certificate and access keys by itself, but not its options.
-  if ! cmp -s init.env ../init.env; then
+  # The server reloads its certificate, key and access keys by itself, but not its options or etcd's CAs.
+  if ! cmp -s init.env ../init.env || ! cmp -s ca.pem ../ca.pem; then
     if systemctl -q is-active distrilock; then start=restart; else start=re$start; fi
   fi
 
@@ -62,6 +64,8 @@ main() {
   mv ca.pem cert.pem init.env key.pem ..
   systemctl daemon-reload
   systemctl -q enable distrilock
+  # Deliberate restarts must not use up the unit's limit on starts.
+  systemctl reset-failed distrilock 2>/dev/null || true
   systemctl $start distrilock
   echo "Installed distrilock on $(uname -n). For its log, run: journalctl -u distrilock"
 }

@@ -14,6 +14,16 @@ export interface Topology {
   readonly aliases: readonly string[];
   /** The URLs of an external etcd, or empty. */
   readonly etcd: readonly string[];
+  /** Whether even a single server runs etcd. */
+  readonly managedEtcd?: boolean | undefined;
+  /** The Helm release whose pods are the servers. */
+  readonly kubernetes?: Release | undefined;
+}
+
+export interface Release {
+  readonly namespace: string;
+  /** The name of the StatefulSet and the Service, and the prefix of the Secrets. */
+  readonly name: string;
 }
 
 /**
@@ -22,7 +32,10 @@ export interface Topology {
  * @throws {UsageError} for an invalid option, or a change that would move the locks to an empty store.
  */
 export function updateTopology(previous: Topology | undefined, args: ParsedArgs): Topology {
-  const servers = hostsOf(args, "servers") ?? previous?.servers;
+  const kubernetes = releaseOf(args, previous);
+  const servers = kubernetes
+    ? podHosts(kubernetes, args.integer("replicas", 5) ?? previous?.servers.length ?? 3)
+    : hostsOf(args, "servers") ?? previous?.servers;
   if (!servers) {
     throw new UsageError("A new directory requires --servers, such as --servers lock1,lock2,lock3.");
   }
@@ -35,7 +48,10 @@ export function updateTopology(previous: Topology | undefined, args: ParsedArgs)
       `Invalid --servers: ${count} servers tolerate no more failures than ${count - 1}. Use 1, 3 or 5.`,
     );
   }
-  const topology = { servers, aliases: hostsOf(args, "aliases") ?? previous?.aliases ?? [], etcd };
+  const aliases = hostsOf(args, "aliases") ?? previous?.aliases ?? [];
+  const managedEtcd = args.has("managed-etcd") || previous?.managedEtcd;
+  if (managedEtcd && etcd.length > 0) throw new UsageError("Cannot combine --etcd with --managed-etcd.");
+  const topology = { servers, aliases, etcd, managedEtcd, kubernetes };
   if (previous && storeOf(previous) !== storeOf(topology)) {
     throw new UsageError(
       `Cannot change from ${storeOf(previous)} to ${storeOf(topology)}. ` +
@@ -45,9 +61,45 @@ export function updateTopology(previous: Topology | undefined, args: ParsedArgs)
   return topology;
 }
 
-function storeOf({ servers, etcd }: Topology): string {
-  if (etcd.length > 0) return "an external etcd";
-  return servers.length === 1 ? "a single server" : `a cluster of ${servers.length}`;
+/** Whether the servers run their own etcd. */
+export function isManaged({ servers, etcd, managedEtcd }: Topology): boolean {
+  return etcd.length === 0 && (servers.length > 1 || managedEtcd === true);
+}
+
+function storeOf(topology: Topology): string {
+  if (topology.etcd.length > 0) return "an external etcd";
+  return isManaged(topology) ? "managed etcd" : "a single server without etcd";
+}
+
+function releaseOf(args: ParsedArgs, previous: Topology | undefined): Release | undefined {
+  const text = args.text("kubernetes");
+  let release = previous?.kubernetes;
+  if (text !== undefined) {
+    const [, namespace, name] = /^([a-z0-9-]+)\/([a-z0-9-]+)$/.exec(text) ?? [];
+    if (!namespace || !name) {
+      throw new UsageError(`Invalid --kubernetes "${text}": expected NAMESPACE/RELEASE.`);
+    }
+    // The same rule as in the chart's _helpers.tpl.
+    const fullName = name.includes("distrilock") ? name : `${name}-distrilock`;
+    release = { namespace, name: fullName.slice(0, 52).replace(/-$/, "") };
+    if (previous && JSON.stringify(previous.kubernetes) !== JSON.stringify(release)) {
+      throw new UsageError("Cannot change --kubernetes. Use a new directory.");
+    }
+  }
+  if (release && args.text("servers")) {
+    throw new UsageError("With --kubernetes, use --replicas instead of --servers.");
+  }
+  if (!release && args.text("replicas")) throw new UsageError("Option --replicas requires --kubernetes.");
+  return release;
+}
+
+function podHosts({ namespace, name }: Release, count: number): string[] {
+  return Array.from({ length: count }, (_, index) => `${name}-${index}.${name}-pods.${namespace}.svc`);
+}
+
+/** Returns the hosts that clients connect to. The chart's `distrilock.servers` explains the single pod. */
+export function clientHosts({ servers, kubernetes }: Topology): readonly string[] {
+  return kubernetes && servers.length === 1 ? [`${kubernetes.name}.${kubernetes.namespace}.svc`] : servers;
 }
 
 function hostsOf(args: ParsedArgs, option: string): string[] | undefined {
@@ -66,9 +118,11 @@ function hostsOf(args: ParsedArgs, option: string): string[] | undefined {
   return hosts;
 }
 
-/** Returns the names in a server's certificate. */
-export function certificateHosts({ aliases }: Topology, server: string): string[] {
-  return [...new Set([server, ...aliases, "localhost", "127.0.0.1"])];
+/** Returns the names in a server's certificate. All pods share one certificate. */
+export function certificateHosts({ servers, aliases, kubernetes }: Topology, server: string): string[] {
+  const { name, namespace } = kubernetes ?? {};
+  const own = name ? [...servers, name, `${name}.${namespace}`, `${name}.${namespace}.svc`] : [server];
+  return [...new Set([...own, ...aliases, "localhost", "127.0.0.1"])];
 }
 
 /** Returns a host as it is written in a URL. */
@@ -77,10 +131,12 @@ export function urlHost(host: string): string {
 }
 
 /** Returns a server's options as an environment file for systemd. */
-export function serverEnvironment({ servers, etcd }: Topology, server: string): string {
+export function serverEnvironment(topology: Topology, server: string): string {
+  const { servers, etcd } = topology;
   const anyAddress = isIPv6(server) ? "[::]" : "0.0.0.0";
   const lines = [
     '# Generated by "distrilock init". Put your own settings in daemon.env, which overrides this file.',
+    `# Server: ${server}`,
     `DISTRILOCK_ADDRESS=${anyAddress}:13123`,
     `DISTRILOCK_HTTP_ADDRESS=${anyAddress}:13124`,
     "DISTRILOCK_ACCESS_KEYS=/etc/distrilock/access-keys",
@@ -93,15 +149,14 @@ export function serverEnvironment({ servers, etcd }: Topology, server: string): 
       `DISTRILOCK_PEER_ADDRESS=${server}`,
       "DISTRILOCK_HISTORY_DIRECTORY=/var/lib/distrilock/history",
     );
-  } else if (servers.length > 1) {
+  } else if (isManaged(topology)) {
     lines.push(
       `DISTRILOCK_ETCD_MANAGED=${servers.join()}`,
       `DISTRILOCK_ETCD_SELF=${server}`,
       "DISTRILOCK_ETCD_CA=/etc/distrilock/ca.pem",
       "DISTRILOCK_ETCD_CERT=/etc/distrilock/cert.pem",
       "DISTRILOCK_ETCD_KEY=/etc/distrilock/key.pem",
-      "# Creates a new cluster if no host has data. Set it to false if all disks could be missing at once.",
-      "DISTRILOCK_BOOTSTRAP=true",
+      "DISTRILOCK_ETCD_DATA=/var/lib/distrilock/etcd",
     );
   }
   return `${lines.join("\n")}\n`;

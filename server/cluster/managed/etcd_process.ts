@@ -35,6 +35,8 @@ const MESSAGES_MAX = 5;
 const FORWARDED_LEVELS = new Set(["error", "dpanic", "panic", "fatal"]);
 /** Log fields that are dropped. The others carry details, such as the name of a rejected variable. */
 const LOG_METADATA = new Set(["ts", "caller", "logger", "stacktrace"]);
+/** etcd reports its removal only in its log. */
+const REMOVAL_MESSAGE = "the member has been permanently removed from the cluster";
 /** Timeout for a graceful shutdown, which may include a leadership transfer. */
 const STOP_MS = 5_000;
 
@@ -64,6 +66,7 @@ export class EtcdProcess {
   readonly #output: string[] = [];
   #wasPlain = false;
   #hasExited = false;
+  #wasRemoved = false;
 
   /** Starts the process. Throws a {@link MemberError}. */
   constructor(args: readonly string[], log: Log) {
@@ -75,6 +78,11 @@ export class EtcdProcess {
 
   get hasExited(): boolean {
     return this.#hasExited;
+  }
+
+  /** Whether the process has learned that it is no longer a member of its cluster. It then exits. */
+  get wasRemoved(): boolean {
+    return this.#wasRemoved;
   }
 
   /** Sends SIGTERM, then SIGKILL after a timeout. */
@@ -114,6 +122,7 @@ export class EtcdProcess {
 
   #handleLine(line: string): void {
     const { level, output, isFault } = parseLine(line);
+    if (output.includes(REMOVAL_MESSAGE)) this.#wasRemoved = true;
     const isForwarded = level === undefined || FORWARDED_LEVELS.has(level);
     if (isForwarded) this.#log.warn("etcd.output", { output });
     // In a run of non-JSON lines, only the first gives the cause. The rest is a stack trace or usage text.
@@ -225,6 +234,16 @@ const START_AT = 22 - 3;
 /** The required system calls. */
 export type ProcessCalls = KernelTextCalls & Pick<Libc, "kill">;
 
+/** Whether the member has Raft history. Like etcd, this checks for a write-ahead log. */
+export function hasHistory(cluster: Pick<ManagedCluster, "directory">): boolean {
+  try {
+    return [...Deno.readDirSync(logDirectory(cluster))].some(({ name }) => name.endsWith(".wal"));
+  } catch (error) {
+    if (error instanceof Deno.errors.NotFound) return false;
+    throw error;
+  }
+}
+
 /** A member's directory, locked until this object is disposed. */
 export class MemberDirectory implements Disposable {
   readonly #cluster: ManagedCluster;
@@ -262,14 +281,8 @@ export class MemberDirectory implements Disposable {
     );
   }
 
-  /** Whether the member has Raft history. Like etcd, this checks for a write-ahead log. */
   get hasHistory(): boolean {
-    try {
-      return [...Deno.readDirSync(logDirectory(this.#cluster))].some(({ name }) => name.endsWith(".wal"));
-    } catch (error) {
-      if (error instanceof Deno.errors.NotFound) return false;
-      throw error;
-    }
+    return hasHistory(this.#cluster);
   }
 
   /** Removes the leftover data of a member that has no write-ahead log, so that a new member starts clean. */

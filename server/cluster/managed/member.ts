@@ -21,6 +21,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { assert } from "../../runtime/assert.ts";
 import type { Log } from "../../runtime/log.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
+import { within } from "../../runtime/within.ts";
 import { EtcdFault, type MemberHealth } from "../../store/etcd/calls.ts";
 import type { ClusterMember, Membership } from "../../store/etcd/grpc_calls.ts";
 import {
@@ -30,6 +31,7 @@ import {
   type TlsCredentials,
 } from "../../store/etcd/member_socket.ts";
 import { checkPorts, EtcdProcess, type ExitStatus, type MemberDirectory } from "./etcd_process.ts";
+import { Markers } from "./markers.ts";
 import {
   bootstrapMembers,
   hostName,
@@ -60,6 +62,7 @@ const STABLE_MS = 30_000;
  */
 const STARTUP_TIMEOUT_MS = 10_000;
 const POLL_MS = 100;
+const RECOVERY_POLL_MS = 1_000;
 
 /** The dependencies of a {@link Member}. */
 export interface MemberDependencies {
@@ -67,6 +70,10 @@ export interface MemberDependencies {
   readonly peers: Peers;
   /** Changes cluster membership through the other members. */
   readonly membership: Membership;
+  /** The same, but tries this member first, so that a restart does not wait for a member that is down. */
+  readonly ownMembership: Membership;
+  /** Runs a requested recovery, if any. Called before the first start. */
+  readonly recover: () => Promise<void>;
   /** Returns the status of this member. */
   readonly status: () => Promise<MemberHealth | undefined>;
   readonly log: Log;
@@ -78,15 +85,19 @@ export interface MemberDependencies {
 export class Member {
   readonly #cluster: ManagedCluster;
   readonly #dependencies: MemberDependencies;
+  readonly #markers: Markers;
   readonly #stopping = new AbortController();
   #process: EtcdProcess | undefined;
   #supervision = Promise.resolve();
+  /** Resolves once the current process votes or has exited. */
+  #promotion = Promise.resolve();
   /** Wait reasons logged since the last start. A set, because errors from different members alternate. */
   readonly #waitedFor = new Set<string>();
 
   private constructor(cluster: ManagedCluster, dependencies: MemberDependencies) {
     this.#cluster = cluster;
     this.#dependencies = dependencies;
+    this.#markers = new Markers(cluster);
   }
 
   /**
@@ -102,6 +113,7 @@ export class Member {
       if (orphan !== undefined) dependencies.log.warn("etcd.orphan_stopped", { pid: orphan });
       // A query that timed out during a lookup would pass the checks of this host and its cluster.
       await lookUpMembers(cluster.hosts.map((host) => peerUrl(cluster, host)));
+      await dependencies.recover();
       const first = await member.#startFirst();
       await member.#checkCluster();
       member.#supervision = member.#supervise(first).catch(dependencies.onBroken);
@@ -110,6 +122,20 @@ export class Member {
       await member.stop();
       throw error;
     }
+  }
+
+  /** Resolves once an operator has requested a recovery, which requires a restart of the daemon. */
+  async untilRecoveryRequested(): Promise<void> {
+    const isRequested = () => {
+      try {
+        return this.#markers.has("recover");
+      } catch (error) {
+        // A failing disk is reported when etcd exits.
+        if (!isEnvironmentError(error)) throw error;
+        return false;
+      }
+    };
+    while (!isRequested()) await sleep(RECOVERY_POLL_MS, undefined, { ref: false });
   }
 
   async stop(): Promise<void> {
@@ -125,6 +151,8 @@ export class Member {
       const process = await this.#spawn();
       const exit = await this.#awaitStartup(process);
       if (!exit) return process;
+      if (process.wasRemoved) this.#markers.write("removed");
+      this.#checkNotRemoved();
       if (starts === STARTS_MAX) {
         throw new MemberError(`Cannot run etcd: ${describeExit(exit)}.${this.#advice()}`);
       }
@@ -146,6 +174,7 @@ export class Member {
       if (performance.now() - sinceMs > STABLE_MS) backoffMs = BACKOFF_MS;
       if (exit) log.error("etcd.exited", { ...exit, retryInMs: backoffMs });
       try {
+        if (process?.wasRemoved) this.#markers.write("removed");
         await this.#sleep(backoffMs);
         process = await this.#spawn();
       } catch (error) {
@@ -160,6 +189,7 @@ export class Member {
   async #spawn(): Promise<EtcdProcess> {
     const { directory, log } = this.#dependencies;
     assert(this.#process?.hasExited !== false, "a member runs one etcd process at a time");
+    this.#checkNotRemoved();
     checkPorts(this.#cluster);
     await this.#checkSelf();
     const start = await this.#plan();
@@ -173,7 +203,42 @@ export class Member {
       throw error;
     }
     log.info("etcd.started", { pid: process.pid, member: hostName(this.#cluster.self), state: start.state });
+    this.#promotion = this.#promote(process).catch(this.#dependencies.onBroken);
     return process;
+  }
+
+  /**
+   * Makes this member vote once it has caught up. A learner may have been restarted, so every start checks.
+   */
+  async #promote(process: EtcdProcess): Promise<void> {
+    const { ownMembership: membership, status, log } = this.#dependencies;
+    for (; !process.hasExited; await sleep(POLL_MS)) {
+      const { hasLeader, memberId } = await status() ?? {};
+      if (!hasLeader) continue;
+      try {
+        const member = (await membership.list()).find(({ id }) => id === memberId);
+        if (!member) continue;
+        if (!member.isLearner) return;
+        await membership.promote(member.id);
+        return log.info("etcd.promoted");
+      } catch (error) {
+        if (!(error instanceof EtcdFault)) throw error;
+        this.#logWaiting(`the cluster to confirm that this member votes: ${error.message}`);
+        await sleep(JOIN_RETRY_MS);
+      }
+    }
+  }
+
+  /**
+   * Throws if this member's data has ever been reported as removed. etcd forgets that when it exits, and a
+   * majority of removed members would revive their old cluster as soon as the new one is out of reach.
+   */
+  #checkNotRemoved(): void {
+    if (!this.#markers.has("removed")) return;
+    const where = JSON.stringify(this.#cluster.directory);
+    throw new MemberError(
+      `Cannot run etcd: this server was removed from the cluster. To add it again, move the data in ${where} away, and run "distrilock cluster add".`,
+    );
   }
 
   /** Chooses between restarting, bootstrapping and joining, from the data directory and the peers' state. */
@@ -181,34 +246,24 @@ export class Member {
     const { directory, peers, membership } = this.#dependencies;
     const cluster = this.#cluster;
     const waiting = { onWait: (reason: string) => this.#logWaiting(reason), signal: this.#stopping.signal };
+    const isRequested = () => cluster.bootstrap || this.#markers.has("bootstrap");
+    if (!directory.hasHistory) directory.clear();
+    const isNew = !directory.hasHistory && await mayBootstrap(cluster, { peers, isRequested, ...waiting });
+    // A request is valid once, or it would let empty disks form a new cluster years later.
+    this.#markers.remove("bootstrap");
+    if (isNew) return { state: "new", members: bootstrapMembers(cluster) };
     if (directory.hasHistory) return { state: "existing", members: bootstrapMembers(cluster) };
-    directory.clear();
-    if (cluster.bootstrap && await mayBootstrap(cluster, { peers, ...waiting })) {
-      return { state: "new", members: bootstrapMembers(cluster) };
-    }
-    if (otherHosts(cluster).length === 0) {
-      const where = JSON.stringify(cluster.directory);
-      throw new MemberError(
-        `Cannot run etcd: there is no data in ${where}. Pass --bootstrap to create a new cluster.`,
-      );
-    }
     return { state: "existing", members: await join(cluster, { membership, ...waiting }) };
   }
 
   /**
-   * Resolves to the exit status if etcd exits during startup. Resolves to undefined once etcd is serving, or
-   * has run for so long that it can only be waiting for a quorum.
+   * Resolves to the exit status if etcd exits during startup. Resolves to undefined once etcd is serving and
+   * votes, or has run for so long that it can only be waiting for a quorum or catching up.
    */
   async #awaitStartup(process: EtcdProcess): Promise<ExitStatus | undefined> {
-    let exit: ExitStatus | undefined;
-    void process.exited.then((status) => exit = status);
-    const isUp = async () => (await this.#dependencies.status())?.hasLeader === true;
-    for (const endMs = performance.now() + STARTUP_TIMEOUT_MS; performance.now() < endMs;) {
-      const serves = await Promise.race([isUp(), process.exited.then(() => false)]);
-      if (exit || serves) return exit;
-      await this.#sleep(POLL_MS);
-    }
-    this.#logWaiting("a majority of the members");
+    const isSettled = await within(this.#promotion.then(() => true), STARTUP_TIMEOUT_MS);
+    if (process.hasExited) return await process.exited;
+    if (!isSettled) this.#logWaiting("a majority of the members");
     return undefined;
   }
 
@@ -288,9 +343,22 @@ export interface WaitOptions {
   readonly signal: AbortSignal;
 }
 
+/** How long a host keeps announcing after its decision, so that the others can poll it. */
+const LINGER_MS = 1_000;
+
+const NO_DATA_ADVICE =
+  "data: no server has any. If this cluster has run before, mount its disks, because a new " +
+  'cluster would grant held locks again. To create a new cluster, run "distrilock cluster bootstrap" on one server.';
+
+export interface BootstrapOptions extends WaitOptions {
+  readonly peers: Peers;
+  /** Whether an operator has requested a new cluster on this host. */
+  readonly isRequested: () => boolean;
+}
+
 /**
- * Resolves to true once every host is known to have no history, or to false if a cluster already exists.
- * Throws a {@link MemberError} or the signal's abort reason.
+ * Resolves to true once no host has history and one has a request to bootstrap [P-166], or to false if a
+ * cluster already exists. Throws a {@link MemberError} or the signal's abort reason.
  *
  * If the cluster has ever committed anything, a member without data must not bootstrap or vote as an initial
  * member, because it could contradict its own earlier votes. The hosts therefore wait for each other. Each
@@ -298,47 +366,35 @@ export interface WaitOptions {
  */
 export async function mayBootstrap(
   cluster: ManagedCluster,
-  { peers, onWait, signal }: WaitOptions & { readonly peers: Peers },
+  { peers, isRequested, onWait, signal }: BootstrapOptions,
 ): Promise<boolean> {
   const ours = bootstrapUrlsOf(cluster);
-  const missing = new Map(otherHosts(cluster).map((host) => [hostName(host), host]));
-  const states = new Map<string, PeerState>();
+  /** For how many polls in a row each host's etcd has shown no history. */
   const polls = new Map<string, number>();
-  if (missing.size === 0) return true;
-  await using _announcement = announceNoHistory(cluster, ours);
-  for (;;) {
+  await using _announcement = announceNoHistory(cluster, ours, isRequested);
+  for (;; await sleep(PEER_POLL_MS, undefined, { signal })) {
+    const states = await peers.queryOthers();
+    const responses = [...states.values()].filter((state): state is PeerState => !(state instanceof Error));
+    if (responses.some((state) => state.hasHistory)) return false;
+    const isAllowed = isRequested() || responses.some((state) => state.isBootstrapRequested);
     const silent: string[] = [];
-    await Promise.all([...missing].map(async ([name, host]) => {
-      const state = await peers.query(host);
-      if (state instanceof Error) {
-        silent.push(`${name} (${state.message})`);
-        return;
-      }
-      const pollCount = (polls.get(name) ?? 0) + 1;
-      polls.set(name, pollCount);
-      if (state.hasHistory || state.bootstrapUrls !== undefined || pollCount >= STABLE_POLLS) {
-        states.set(name, state);
-      } else silent.push(`${name} (still starting)`);
-    }));
-    for (const [name, { hasHistory, bootstrapUrls }] of states) {
-      if (hasHistory) return false;
-      if (bootstrapUrls !== undefined && bootstrapUrls !== ours) {
+    for (const [name, state] of states) {
+      const isEtcd = !(state instanceof Error) && state.bootstrapUrls === undefined;
+      polls.set(name, isEtcd ? (polls.get(name) ?? 0) + 1 : 0);
+      if (state instanceof Error) silent.push(`${name} (${state.message})`);
+      else if (isEtcd && polls.get(name)! < STABLE_POLLS) silent.push(`${name} (still starting)`);
+      else if (!isEtcd && isAllowed && state.bootstrapUrls !== ours) {
         throw new MemberError(
-          `Cannot bootstrap a cluster of ${ours}: ${name} is configured with ${bootstrapUrls}. Use the same --etcd-managed on all hosts.`,
+          `Cannot bootstrap a cluster of ${ours}: ${name} is configured with ${state.bootstrapUrls}. Use the same --etcd-managed on all hosts.`,
         );
       }
-      // No need to poll this peer again. Any history that it gains from now on cannot include a vote that
-      // this member has forgotten.
-      missing.delete(name);
     }
-    if (missing.size === 0) {
-      // Keep announcing until the peers have polled too, or they would have to wait for our etcd to start.
-      await sleep(2 * PEER_POLL_MS, undefined, { signal });
-      return true;
-    }
-    onWait(`${silent.sort().join(", ")} to bootstrap the cluster`);
-    await sleep(PEER_POLL_MS, undefined, { signal });
+    if (silent.length > 0) onWait(`${silent.sort().join(", ")}, because this server has no data`);
+    else if (!isAllowed) onWait(NO_DATA_ADVICE);
+    else break;
   }
+  if (cluster.hosts.length > 1) await sleep(LINGER_MS, undefined, { signal });
+  return true;
 }
 
 function bootstrapUrlsOf(cluster: ManagedCluster): string {
@@ -346,13 +402,19 @@ function bootstrapUrlsOf(cluster: ManagedCluster): string {
 }
 
 /** Announces on the peer port that this member has no history, until disposed. */
-function announceNoHistory(cluster: ManagedCluster, ours: string): AsyncDisposable {
+function announceNoHistory(
+  cluster: ManagedCluster,
+  ours: string,
+  isRequested: () => boolean,
+): AsyncDisposable {
   const { self, tls } = cluster;
   const [hostname, port] = [listenHost(self), self.port + 1];
   const abort = new AbortController();
   const respond = ({ url }: Request) =>
     new URL(url).pathname === MEMBERS_PATH
-      ? Response.json([], { headers: { [BOOTSTRAP_HEADER]: ours, connection: "close" } })
+      ? Response.json([], {
+        headers: { [BOOTSTRAP_HEADER]: ours, [REQUESTED_HEADER]: `${isRequested()}`, connection: "close" },
+      })
       : new Response(null, { status: 404 });
   const options = { hostname, port, signal: abort.signal, onListen() {} };
   const files = tls && { cert: Deno.readTextFileSync(tls.cert), key: Deno.readTextFileSync(tls.key) };
@@ -369,9 +431,12 @@ function announceNoHistory(cluster: ManagedCluster, ours: string): AsyncDisposab
 const JOIN_RETRY_MS = 500;
 
 /**
- * Adds this member to an existing cluster, retrying until it succeeds or the signal aborts. Resolves to all
- * members. Any previous entry for this host is removed first, because a member that kept its identity but
- * lost its data could contradict its own earlier votes.
+ * Adds this member to an existing cluster as a learner [P-167], retrying until it succeeds or the signal
+ * aborts. Resolves to all members.
+ *
+ * The cluster must have an entry for this host, from its previous member or from `distrilock cluster add`.
+ * That entry is replaced, because a member that kept its identity but lost its data could contradict its own
+ * earlier votes.
  */
 export async function join(
   cluster: ManagedCluster,
@@ -379,16 +444,17 @@ export async function join(
 ): Promise<InitialMember[]> {
   const ours = peerUrl(cluster, cluster.self);
   let members: readonly ClusterMember[] = [];
+  let isAdmitted = false;
   for (;;) {
     try {
       members = await membership.list();
       const former = members.find(({ peerUrls }) => peerUrls.includes(ours));
-      // Reuse an entry that never started in a two-member cluster, because there is no quorum to remove it.
-      if (former?.name === "" && members.length === 2) {
-        return members.flatMap((member) => initialMembers(cluster, member));
-      }
+      isAdmitted ||= former !== undefined;
       if (former) await membership.remove(former.id);
-      return (await membership.add(ours)).flatMap((member) => initialMembers(cluster, member));
+      if (isAdmitted) {
+        return (await membership.addLearner(ours)).flatMap((member) => initialMembers(cluster, member));
+      }
+      onWait(`an administrator to run "distrilock cluster add ${hostName(cluster.self)}"`);
     } catch (error) {
       if (!(error instanceof EtcdFault)) throw error;
       onWait(`the cluster to add this member: ${error.message}. ${adviceOn(error, cluster, members)}`);
@@ -407,17 +473,14 @@ function initialMembers(cluster: ManagedCluster, { id, name, peerUrls }: Cluster
 /** Returns advice for the operator on why joining is blocked. */
 function adviceOn({ reason }: EtcdFault, cluster: ManagedCluster, members: readonly ClusterMember[]): string {
   if (reason === "denied") return "Joining requires an --etcd-user with the root role.";
-  if (members.length === 0) {
-    return cluster.bootstrap
-      ? "A majority of members must be running with their data. Start them, or restore a snapshot on every host."
-      : "Only if the cluster has never existed, start all hosts with --bootstrap.";
-  }
   const expected = new Set(bootstrapMembers(cluster).map((member) => member.peerUrl));
-  const unexpected = members.filter(({ peerUrls }) => !peerUrls.some((url) => expected.has(url)));
-  const removals = unexpected.map(({ id, peerUrls }) => `${peerUrls} (etcdctl member remove ${id})`);
-  return removals.length === 0
-    ? "All other members must be up. Start any that are down, or remove them (etcdctl member remove)."
-    : `The cluster has members that are not in --etcd-managed: ${removals.join(", ")}.`;
+  const unexpected = members.flatMap(({ peerUrls }) => peerUrls).filter((url) => !expected.has(url));
+  if (unexpected.length > 0) {
+    return `The cluster has members that are not in --etcd-managed: ${
+      unexpected.join(", ")
+    }. See "distrilock cluster remove".`;
+  }
+  return 'All other members must be up. Start any that are down. If they are gone, see "distrilock cluster --help".';
 }
 
 /**
@@ -431,6 +494,8 @@ function adviceOn({ reason }: EtcdFault, cluster: ManagedCluster, members: reado
 export const MEMBERS_PATH = "/members";
 /** Sent with the empty list. Contains the peer URLs that the daemon intends to bootstrap with. */
 const BOOTSTRAP_HEADER = "distrilock-bootstrap";
+/** Sent with the empty list. "true" if an operator has requested a new cluster on that host. */
+const REQUESTED_HEADER = "distrilock-bootstrap-requested";
 const CLUSTER_HEADER = "x-etcd-cluster-id";
 const PEER_TIMEOUT_MS = 1_000;
 
@@ -442,6 +507,7 @@ export interface PeerState {
   readonly clusterId: string | undefined;
   /** The peer URLs that the peer intends to bootstrap with. Undefined if it already has a cluster. */
   readonly bootstrapUrls: string | undefined;
+  readonly isBootstrapRequested: boolean;
 }
 
 /** Reads the state of other hosts. */
@@ -450,6 +516,20 @@ export class Peers {
 
   constructor(cluster: ManagedCluster) {
     this.#cluster = cluster;
+  }
+
+  /** Queries all other hosts at once. The keys are their names. */
+  async queryOthers(): Promise<Map<string, PeerState | Error>> {
+    const queries = otherHosts(this.#cluster).map(async (host) =>
+      [hostName(host), await this.query(host)] as const
+    );
+    return new Map(await Promise.all(queries));
+  }
+
+  /** Returns the names of the other hosts that are running with history. */
+  async withHistory(): Promise<string[]> {
+    const states = [...await this.queryOthers()];
+    return states.filter(([, state]) => !(state instanceof Error) && state.hasHistory).map(([name]) => name);
   }
 
   /** Returns a host's state, or an error if there is no valid response. */
@@ -498,5 +578,6 @@ function peerStateOf({ statusCode, headers }: IncomingMessage, body: string): Pe
     hasHistory: members.some(({ name, clientURLs }) => !name || clientURLs?.length > 0),
     clusterId: headers[CLUSTER_HEADER]?.toString(),
     bootstrapUrls: headers[BOOTSTRAP_HEADER]?.toString(),
+    isBootstrapRequested: headers[REQUESTED_HEADER] === "true",
   };
 }

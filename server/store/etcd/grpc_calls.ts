@@ -182,10 +182,12 @@ export interface ClusterMember {
   /** Empty until the member has started for the first time. */
   readonly name: string;
   readonly peerUrls: readonly string[];
+  /** A learner receives the log, but does not count toward the quorum. */
+  readonly isLearner: boolean;
 }
 
 /** The calls of {@link GrpcMembership}. */
-export type Membership = Pick<GrpcMembership, "list" | "add" | "remove">;
+export type Membership = Pick<GrpcMembership, "list" | "addLearner" | "promote" | "remove">;
 
 /**
  * Reads and changes cluster membership. Every call resolves, or rejects with an {@link EtcdFault}, within the
@@ -205,13 +207,21 @@ export class GrpcMembership implements Disposable {
     return (await call).members.map(memberOf);
   }
 
-  /** Adds a voting member; resolves to all members. */
-  async add(peerUrl: string): Promise<readonly ClusterMember[]> {
-    const request = { peerURLs: [peerUrl] };
+  /** Resolves to all members. */
+  async addLearner(peerUrl: string): Promise<readonly ClusterMember[]> {
+    const request = { peerURLs: [peerUrl], isLearner: true };
     const call = this.#endpoints.callCurrent((channel, options) =>
       channel.call(Cluster.method.memberAdd, request, options)
     );
     return (await call).members.map(memberOf);
+  }
+
+  /** Makes a learner a voting member. etcd refuses until the learner has caught up. */
+  async promote(id: string): Promise<void> {
+    const request = { ID: BigInt(`0x${id}`) };
+    await this.#endpoints.callCurrent((channel, options) =>
+      channel.call(Cluster.method.memberPromote, request, options)
+    );
   }
 
   async remove(id: string): Promise<void> {
@@ -226,8 +236,8 @@ export class GrpcMembership implements Disposable {
   }
 }
 
-function memberOf({ ID, name, peerURLs }: Member): ClusterMember {
-  return { id: ID.toString(16), name, peerUrls: peerURLs };
+function memberOf({ ID, name, peerURLs, isLearner }: Member): ClusterMember {
+  return { id: ID.toString(16), name, peerUrls: peerURLs, isLearner };
 }
 
 type Call<T> = (channel: GrpcChannel, options: CallOptions) => Promise<T>;
@@ -411,7 +421,9 @@ function toEtcdFault(error: unknown, endpoint: string): EtcdFault {
   const rawMessage = error instanceof Error ? error.message : String(error);
   const message = `${endpoint}: ${rawMessage}`;
   const reason = reasonOf(code, rawMessage);
-  return new EtcdFault(message, { ambiguous: !DEFINITE.has(code), reason, cause: error });
+  // Some versions of etcd give a learner's refusal a definite code, but the next member may well accept.
+  const ambiguous = !DEFINITE.has(code) || /not supported for learner/.test(rawMessage);
+  return new EtcdFault(message, { ambiguous, reason, cause: error });
 }
 
 function reasonOf(code: number, message: string): FaultReason {

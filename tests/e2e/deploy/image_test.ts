@@ -50,7 +50,7 @@ distrilock serve --etcd-managed localhost --bootstrap --access-keys /tmp/secrets
   --tls-cert $tls/cert.pem --tls-key $tls/key.pem &
 export DISTRILOCK_CLIENT_CONFIG=/tmp/secrets/clients/admin.json
 distrilock status --connect-timeout 1m
-distrilock forget unknown || [ $? = 1 ]
+distrilock cluster remove unknown || [ $? = 1 ]
 distrilock restore /tmp/backup
 distrilock value cursor | grep 42
 kill $!

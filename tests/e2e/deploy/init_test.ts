@@ -56,8 +56,10 @@ Deno.test("[smoke:init] init writes private files, and gives a server only its o
   deepEqual(servers, ["distrilocks://a", "distrilocks://10.0.0.2", "distrilocks://[fd00::3]"]);
   const certificate = new X509Certificate(files["servers/10.0.0.2/cert.pem"]!);
   match(certificate.subjectAltName!, /^IP Address:10.0.0.2, DNS:locks.example,/);
+  const installer = files["servers/a/install.sh"]!;
+  ok(!installer.includes(JSON.parse(files["clients/admin.json"]!).accessKey), "a server has no admin key");
   const secrets = [files["servers/a/key.pem"], files["servers/10.0.0.2/key.pem"], files["ca.key"], accessKey];
-  deepEqual(secrets.map((secret) => files["servers/a/install.sh"]!.includes(secret)), [
+  deepEqual(secrets.map((secret) => installer.includes(secret)), [
     true,
     false,
     false,
@@ -77,7 +79,7 @@ Deno.test("[smoke:init] init lets clients read and acquire, or what --allow says
   deepEqual(permissionsOf(path, "billing", "invoice/1"), ["acquire"]);
   deepEqual(permissionsOf(path, "billing", "report/1"), ["read"]);
   const entries = parseAccessKeys(Deno.readTextFileSync(`${path}/access-keys`));
-  deepEqual(entries.map(({ subject }) => subject), ["admin", "app", "worker", "billing"]);
+  deepEqual(entries.map(({ subject }) => subject), ["admin", "status", "app", "worker", "billing"]);
 });
 
 Deno.test("init configures every server to require access keys and TLS", async () => {
@@ -123,6 +125,28 @@ Deno.test("init keeps every key when it renews certificates and replaces a serve
   match(after["servers/d/install.sh"]!, /^DISTRILOCK_ETCD_MANAGED=a,b,d$/m);
 });
 
+Deno.test("init replaces the CA only in order, and gives a returning server a new key", async () => {
+  using directory = temporaryDirectory();
+  const { path } = directory;
+  const step = async (name: string) => (await runCommand("", ["init", path, "--replace-ca", name])).code;
+  await init(path, "--servers=a,b,c");
+  await init(path, "--servers=a,b,d");
+  const before = filesIn(path);
+  const codes = [];
+  for (const name of ["switch", "trust", "trust", "retire", "switch", "trust", "retire"]) {
+    codes.push(await step(name));
+  }
+  deepEqual(codes, [64, 0, 0, 64, 0, 64, 0]);
+  await init(path, "--servers=a,b,c");
+  const after = filesIn(path);
+  for (const name of ["ca.key", "servers/a/key.pem", "servers/c/key.pem"]) {
+    notEqual(after[name], before[name], name);
+  }
+  equal(after["ca.pem"]!.includes(before["ca.pem"]!), false);
+  equal(JSON.parse(after["clients/admin.json"]!).ca, after["ca.pem"]);
+  equal(after["next-ca.key"], undefined);
+});
+
 Deno.test("init changes nothing when it refuses its input", async () => {
   using directory = temporaryDirectory();
   const { path } = directory;
@@ -141,6 +165,8 @@ Deno.test("init changes nothing when it refuses its input", async () => {
     [[path, "--clients=../other"], /Invalid --clients/],
     [[path, "--clients=other", "--allow=write:*"], /unknown permission/],
     [[path, "--allow=read:*"], /requires --clients/],
+    [[path, "--new-key=other"], /does not exist/],
+    [[path, "--kubernetes=infra/locks"], /Cannot change --kubernetes/],
     [[path, "--renew"], /not the key of ca.pem/],
   ];
   for (const [args, message] of refusals) {

@@ -19,11 +19,25 @@ Deno.test("the install script", { ignore: NO_MACHINES !== undefined }, async (te
     equal(await machines.must("ssh root@lock1 stat -c %a .config/distrilock/client.json"), "600\n");
   });
 
+  await test.step("refuses a new key from a CA that the server does not trust yet", async () => {
+    const { errors } = await machines.run(`cp -r secrets skipped
+      for step in trust switch; do distrilock init skipped --replace-ca $step; done
+      ssh root@lock1 sh <skipped/servers/lock1/install.sh`);
+    match(errors, /missed a step/);
+  });
+
+  await test.step("refuses the key of another server of the same installation", async () => {
+    const { errors } = await machines.run(`cp -r secrets moved
+      distrilock init moved --servers lock2
+      ssh root@lock1 sh <moved/servers/lock2/install.sh`);
+    match(errors, /another server's private key/);
+  });
+
   await test.step("does not move a running server to an empty cluster", async () => {
     const { errors } = await machines.run(`distrilock init cluster --servers lock1,lock2,lock3
       ssh root@lock1 rm /etc/distrilock/key.pem
       ssh root@lock1 timeout 10 sh <cluster/servers/lock1/install.sh`);
     match(errors, /Back it up/);
-    await machines.must("ssh root@lock1 distrilock backup locks.backup");
+    await machines.must("distrilock backup locks.backup --client-config secrets/clients/admin.json");
   });
 });

@@ -83,7 +83,7 @@ Deno.test("one daemon for several hosts", { ignore }, async (test) => {
     await untilExit(machines, asBilling);
     await run(
       "sed -i /^billing/d secrets/access-keys",
-      ...commandsOf("deployment/tls", "Revoke or rotate a key"),
+      ...commandsOf("deployment/tls", "Revoke a key"),
     );
     await untilExit(machines, asBilling, 77);
     await run(...commandsOf("deployment/tls", "Renew the certificates"));
@@ -124,13 +124,14 @@ Deno.test("two daemons use an existing etcd, and can be upgraded", {
     `for host in lock1 lock2; do ssh root@$host 'sed -i "s/ etcd1$/ etcd1 etcd2 etcd3/" /etc/hosts'; done`,
     ...commandsOf("deployment/high-availability", "Use an existing etcd cluster"),
   );
-  const once = "distrilock once try --every 1d -- hostname";
-  equal(await run(`ssh root@lock1 ${once}`), "lock1\n");
+  const once = (host: string) =>
+    `distrilock once try --every 1d --client-config secrets/clients/app1.json --server distrilocks://${host} -- echo ran`;
+  equal(await run(once("lock1")), "ran\n");
   match(
     await run("daemon=lock1", ...commandsOf("deployment/upgrades", "Upgrades and restarts")),
     new RegExp(SOFTWARE_VERSION),
   );
-  equal(await run(`ssh root@lock2 ${once}`), "");
+  equal(await run(once("lock2")), "");
   await run("ssh root@lock1 'ls /var/lib/distrilock/history/*'");
 });
 
@@ -149,16 +150,16 @@ Deno.test("three daemons: a job keeps its lock when one host dies and is replace
   await untilExit(machines, "ssh root@app1 test -e /tmp/begun");
   await machines.crash("lock1");
   // etcd is unavailable until the remaining members elect a leader.
-  const rival = await machines.run("ssh root@lock2 distrilock lock job --wait 5s -- true");
+  const rival = await machines.run("ssh root@app1 distrilock lock job --wait 5s -- true");
   equal(rival.code, 75, `app1 still holds the lock: ${rival.errors}`);
 
-  const [removeMember, replace = ""] = commandsOf("deployment/high-availability", "Replace a server");
-  await machines.must(
-    `scp "$(command -v etcdctl)" root@lock2:/usr/local/bin/\nssh root@lock2 sh -e <<'END'\n${removeMember}\nEND`,
-  );
-  await machines.must(`timeout 3m sh -ec '${replace}'`);
+  const [replace] = commandsOf("runbook", "Replace a server");
+  const update = commandsOf("runbook", "Update the servers").join().replace("lock1 ", "");
+  await machines.must(`timeout 3m sh -ec '${replace}\n${update}'`);
   await machines.must("ssh root@app1 touch /tmp/end");
   const { code, errors } = await job;
   equal(code, 0, errors);
-  await machines.must("ssh root@lock4 distrilock lock job -- true");
+  await machines.must(
+    "distrilock lock job --client-config secrets/clients/app1.json --server distrilocks://lock4 -- true",
+  );
 });

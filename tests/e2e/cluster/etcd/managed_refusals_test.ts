@@ -4,12 +4,14 @@
  * @module
  */
 import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "../../../../client/mod.ts";
+import { Markers } from "../../../../server/cluster/managed/markers.ts";
 import { hasOpenssl, makeCertificates, selfSigned } from "../../../support/daemon/certificates.ts";
-import { startCommand } from "../../../support/daemon/command.ts";
+import { runCommand, startCommand } from "../../../support/daemon/command.ts";
 import { temporaryDirectory } from "../../../support/daemon/daemon.ts";
 import { NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
-import { within } from "../../../support/eventually.ts";
+import { eventually, within } from "../../../support/eventually.ts";
 import { ManagedHost, ManagedHosts } from "../../../support/etcd/managed_hosts.ts";
 
 const LONG_MS = 30_000;
@@ -23,6 +25,12 @@ async function runUntilExit(flags: readonly string[], environment: Readonly<Reco
   await using daemon = startCommand("", ["serve", ...PORTLESS, ...flags], { environment });
   const { code } = await within("the daemon exits", daemon.status, LONG_MS);
   return [code, daemon.errors.trimEnd().split("\n").at(-1)];
+}
+
+/** Runs a daemon without data until it asks for `distrilock cluster bootstrap`. */
+async function runUntilAwaitingBootstrap(flags: readonly string[]): Promise<void> {
+  await using daemon = startCommand("", ["serve", ...PORTLESS, ...flags]);
+  await eventually("the daemon waits", () => daemon.errors.includes("distrilock cluster bootstrap"), LONG_MS);
 }
 
 /** Writes a fake etcd executable that reports `version`. */
@@ -70,12 +78,7 @@ Deno.test({
       match(String(message), new RegExp(`^distrilock: Cannot run etcd: ${where}`));
     }
     listener.close();
-    deepEqual(await runUntilExit(flags), [
-      69,
-      `distrilock: Cannot run etcd: there is no data in ${
-        JSON.stringify(data)
-      }. Pass --bootstrap to create a new cluster.`,
-    ]);
+    await runUntilAwaitingBootstrap(flags);
     const [envCode, envMessage] = await runUntilExit([...flags, "--bootstrap"], { ETCD_NAME: "x" });
     equal(envCode, 69);
     match(String(envMessage), /^distrilock: Cannot run etcd: .*ETCD_NAME/);
@@ -121,7 +124,16 @@ Deno.test({
       match(await failure("serverAuth", ...flags), /not a client certificate: .* must include clientAuth/);
     }
     for (const usage of ["serverAuth,clientAuth", "anyExtendedKeyUsage"]) {
-      match(await failure(usage, ...managed), /Pass --bootstrap/);
+      const cert = selfSigned(scratch.path, files, `extendedKeyUsage=${usage}`);
+      await runUntilAwaitingBootstrap([
+        ...managed,
+        "--etcd-ca",
+        files.ca,
+        "--etcd-cert",
+        cert,
+        "--etcd-key",
+        files.key,
+      ]);
     }
   },
 });
@@ -142,6 +154,8 @@ Deno.test({
     });
     await response.body?.cancel();
     equal(response.status, 404);
+    await using admin = await connect(first.url);
+    await admin.administrator.addServer(second.self);
     const flags = ["--etcd-managed", cluster.members, "--etcd-self", second.self];
     const [code, message] = await runUntilExit([...flags, "--etcd-data", `${second.directory}/data`], {
       ETCD_NAME: "x",
@@ -206,7 +220,7 @@ Deno.test({
     // etcd's error depends on which member contacts it first.
     match(
       String(message),
-      /^distrilock: Cannot run etcd: .*\. If the data in ".*" is outdated, move it away/,
+      /^distrilock: Cannot run etcd: .*(If the data in ".*" is outdated, move it|move the data in ".*") away/,
     );
 
     third!.loseDisk();
@@ -226,5 +240,50 @@ Deno.test({
       String(foreignMessage),
       /belongs to cluster [0-9a-f]+, but 127.0.0.1:\d+ is in cluster [0-9a-f]+\. Move the data away/,
     );
+  },
+});
+
+Deno.test({
+  name: "[P-168] an interrupted recovery is repeated before any daemon can reach etcd",
+  ignore,
+  async fn() {
+    using scratch = temporaryDirectory();
+    await using cluster = new ManagedHosts(scratch.path, 3);
+    const [first, second, third] = cluster.hosts as [ManagedHost, ManagedHost, ManagedHost];
+    const directory = `${first.directory}/data`;
+    const flags = ["--etcd-managed", cluster.members, "--etcd-self", first.self, "--etcd-data", directory];
+    const markers = new Markers({ directory });
+    await cluster.start("--bootstrap");
+    equal((await runCommand("", ["cluster", "bootstrap", ...flags])).code, 1);
+
+    // A request that was made while the other members were away.
+    markers.write("recover");
+    equal((await within("the daemon exits", first.daemon.status, LONG_MS)).code, 75);
+    await first.start();
+    await first.logged("etcd.recovery_refused");
+
+    // The first member cannot reach the others, which keep running.
+    for (const host of [second, third]) Deno.kill(host.memberPid, "SIGSTOP");
+    first.daemon.kill("SIGTERM");
+    await within("the daemon exits", first.daemon.status, LONG_MS);
+    markers.write("recovering", `${2 ** 50}`);
+    const starting = first.start();
+    const [hostname, port] = first.self.split(":") as [string, string];
+    while (markers.has("recovering")) {
+      const connection = await Deno.connect({ hostname, port: Number(port) }).catch(() => undefined);
+      connection?.close();
+      ok(!connection || !markers.has("recovering"), "etcd's client port is closed during the recovery");
+      await sleep(10);
+    }
+    await starting;
+    await using client = await connect(first.url);
+    deepEqual((await client.administrator.health()).etcdMembers.map(({ name }) => name), [first.self]);
+    ok(markers.has("recovered"));
+
+    for (const host of [second, third]) Deno.kill(host.memberPid, "SIGCONT");
+    for (const { daemon } of [second, third]) {
+      const isFenced = () => JSON.stringify(daemon.log).includes("this server was removed from the cluster");
+      await eventually("the old member is not restarted", isFenced, LONG_MS);
+    }
   },
 });

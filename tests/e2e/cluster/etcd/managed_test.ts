@@ -8,10 +8,11 @@ import { deepEqual, equal, notEqual, ok } from "node:assert/strict";
 import { type Client, connect, type Lock } from "../../../../client/mod.ts";
 import { mayBootstrap, Peers } from "../../../../server/cluster/managed/member.ts";
 import { hasOpenssl, makeCertificates } from "../../../support/daemon/certificates.ts";
+import { runCommand } from "../../../support/daemon/command.ts";
 import { temporaryDirectory } from "../../../support/daemon/daemon.ts";
 import { NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
 import { etcdctl, NO_ETCDCTL } from "../../../support/etcd/etcd_operator.ts";
-import { within } from "../../../support/eventually.ts";
+import { eventually, within } from "../../../support/eventually.ts";
 import { ManagedHosts } from "../../../support/etcd/managed_hosts.ts";
 
 const LONG_MS = 30_000;
@@ -114,6 +115,7 @@ Deno.test({
     await third!.start();
     deepEqual(third!.states, ["existing"]);
     notEqual(await third!.memberId(second!), former, "the host rejoins with a new member id");
+    await third!.logged("etcd.promoted");
     await holder.assertHeld(cluster.urls);
 
     await third!.crash();
@@ -180,7 +182,12 @@ Deno.test({
     const self = { host: "127.0.0.1", port: -1 };
     const empty = { hosts: [other, self], self, directory: "", bootstrap: true, tls: undefined };
     const signal = AbortSignal.timeout(LONG_MS);
-    const wouldBootstrap = await mayBootstrap(empty, { peers: new Peers(empty), onWait() {}, signal });
+    const wouldBootstrap = await mayBootstrap(empty, {
+      peers: new Peers(empty),
+      isRequested: () => true,
+      onWait() {},
+      signal,
+    });
     await Promise.all([starting, second!.start("--bootstrap"), third!.start("--bootstrap")]);
     equal(wouldBootstrap, false);
     ok(await nextToken() > token);
@@ -244,5 +251,39 @@ Deno.test({
     await third!.start("--bootstrap");
     deepEqual(third!.states, ["existing"]);
     await holder.assertHeld(cluster.urls);
+  },
+});
+
+Deno.test({
+  name: "[P-166] a request to bootstrap on one host creates one cluster, and no second one",
+  ignore,
+  async fn() {
+    using scratch = temporaryDirectory();
+    await using cluster = new ManagedHosts(scratch.path, 3);
+    const { self, directory } = cluster.hosts[0]!;
+    const flags = [
+      "--etcd-managed",
+      cluster.members,
+      "--etcd-self",
+      self,
+      "--etcd-data",
+      `${directory}/data`,
+    ];
+    const [{ code, errors }] = await Promise.all([
+      runCommand("", ["cluster", "bootstrap", ...flags]),
+      cluster.start(),
+    ]);
+    equal(code, 0, errors);
+    deepEqual(cluster.hosts.map(({ states }) => states), [["new"], ["new"], ["new"]]);
+    for (const host of cluster.hosts) {
+      Deno.removeSync(`${host.directory}/data/etcd/member`, { recursive: true });
+    }
+    for (const host of cluster.hosts) host.killMember();
+    for (const { daemon } of cluster.hosts) {
+      const sinceExit = () => daemon.log.slice(daemon.log.findIndex(({ event }) => event === "etcd.exited"));
+      const hasRefused = () =>
+        sinceExit().slice(1).some((line) => `${line.for}`.includes("no server has any"));
+      await eventually("the daemon waits for another request", hasRefused, LONG_MS);
+    }
   },
 });

@@ -83,7 +83,8 @@ Deno.test("[P-81] administration requires the admin permission, and denials are 
     { op: "drain" },
   ] as const;
   for (const request of requests) {
-    const message = `Cannot run "${request.op}": eve lacks the admin permission.`;
+    const permission = request.op === "status" ? "monitor" : "admin";
+    const message = `Cannot run "${request.op}": eve lacks the ${permission} permission.`;
     await rejects(fixture.dispatcher.call(eve.session, { id: 1, ...request }), { message });
   }
   deepEqual(fixture.audited, requests.map(({ op }) => ({ event: `denied.${op}`, subject: "eve" })));

@@ -539,7 +539,7 @@ Deno.test("only a held lock is reported as lost when its session dies", () => {
 Deno.test("a slow response is not sent to the connection that has resumed its session", async () => {
   using fixture = new SessionFixture();
   const client = fixture.connect(WITH_GRACE);
-  const request = client.send({ op: "forget", server: "gone" });
+  const request = client.send({ op: "removeServer", server: "gone" });
   const resumed = fixture.resume(client);
 
   await new Promise((resolve) => setTimeout(resolve));

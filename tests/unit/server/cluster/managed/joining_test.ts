@@ -20,7 +20,7 @@ class FakeMembership implements Membership {
 
   constructor(...members: [id: string, host: string, name?: string][]) {
     this.members = members.map(([id, host, name = host]) => {
-      return { id, name, peerUrls: [`http://${host}:2380`] };
+      return { id, name, peerUrls: [`http://${host}:2380`], isLearner: false };
     });
   }
 
@@ -28,9 +28,13 @@ class FakeMembership implements Membership {
     return Promise.resolve(this.members);
   }
 
-  add(peerUrl: string): Promise<ClusterMember[]> {
+  promote(): Promise<void> {
+    throw new Error("a member that has not started must not be promoted");
+  }
+
+  addLearner(peerUrl: string): Promise<ClusterMember[]> {
     this.calls.push(`add ${peerUrl}`);
-    this.members = [...this.members, { id: "new", name: "", peerUrls: [peerUrl] }];
+    this.members = [...this.members, { id: "new", name: "", peerUrls: [peerUrl], isLearner: true }];
     return Promise.resolve(this.members);
   }
 
@@ -62,57 +66,43 @@ Deno.test("join removes the host's previous member and adds a new one", async ()
   deepEqual(fake.calls, ["remove c", "add http://10.0.0.3:2380"]);
 });
 
-Deno.test("join removes nothing for a new host, and names members that have not started", async () => {
-  const fake = new FakeMembership(["a", "10.0.0.1"], ["b", "10.0.0.2", ""]);
-  const { members } = joinOnce(fake);
-  deepEqual((await members).map(({ name }) => name), ["10.0.0.1", "member-b", "10.0.0.3:2379"]);
-  deepEqual(fake.calls, ["add http://10.0.0.3:2380"]);
+Deno.test("[P-167] join changes nothing until the host has been added", async () => {
+  const fake = new FakeMembership(["a", "10.0.0.1"], ["b", "10.0.0.2"]);
+  const { members, waitReasons } = joinOnce(fake);
+  await rejects(members, { name: "AbortError" });
+  deepEqual(waitReasons, ['an administrator to run "distrilock cluster add 10.0.0.3:2379"']);
+  deepEqual(fake.calls, []);
+});
+
+Deno.test("join retries after it has removed its entry, and names members that have not started", async () => {
+  const fake = new FakeMembership(["a", "10.0.0.1"], ["b", "10.0.0.2", ""], ["c", "10.0.0.3", ""]);
+  fake.addLearner = () => {
+    fake.addLearner = FakeMembership.prototype.addLearner;
+    return Promise.reject(new EtcdFault("unhealthy cluster", { ambiguous: true, reason: "failed" }));
+  };
+  const members = await join(CLUSTER, { membership: fake, onWait() {}, signal: AbortSignal.timeout(5_000) });
+  deepEqual(members.map(({ name }) => name), ["10.0.0.1", "member-b", "10.0.0.3:2379"]);
 });
 
 Deno.test("join reports why it is waiting, and lists members missing from --etcd-managed", async () => {
-  const fake = new FakeMembership(["a", "10.0.0.1"], ["b", "10.0.0.2"], ["d", "10.0.0.4"]);
-  fake.add = () => Promise.reject(new EtcdFault("unhealthy cluster", { ambiguous: true, reason: "failed" }));
+  const fake = new FakeMembership(["a", "10.0.0.1"], ["c", "10.0.0.3"], ["d", "10.0.0.4"]);
+  fake.addLearner = () =>
+    Promise.reject(new EtcdFault("unhealthy cluster", { ambiguous: true, reason: "failed" }));
   const { members, waitReasons } = joinOnce(fake);
   await rejects(members, { name: "AbortError" });
   deepEqual(waitReasons, [
     "the cluster to add this member: unhealthy cluster. The cluster has members that are not in --etcd-managed: " +
-    "http://10.0.0.4:2380 (etcdctl member remove d).",
+    'http://10.0.0.4:2380. See "distrilock cluster remove".',
   ]);
 });
 
-Deno.test("join does not suggest --bootstrap once any member has responded", async () => {
-  const fake = new FakeMembership(["a", "10.0.0.1"], ["b", "10.0.0.2"]);
-  const fail = () => Promise.reject(new EtcdFault("no", { ambiguous: true, reason: "failed" }));
-  fake.add = () => {
-    fake.list = fail;
-    return fail();
-  };
-  const [abort, waitReasons] = [new AbortController(), [] as string[]];
-  const onWait = (reason: string) => {
-    waitReasons.push(reason);
-    if (waitReasons.length === 2) abort.abort();
-  };
-  await rejects(join(CLUSTER, { membership: fake, onWait, signal: abort.signal }), { name: "AbortError" });
-  deepEqual(waitReasons.map((reason) => reason.includes("Start any that are down")), [true, true]);
-});
-
 Deno.test("join reports the role that its user lacks", async () => {
-  const fake = new FakeMembership(["a", "10.0.0.1"], ["b", "10.0.0.2"]);
-  fake.add = () => Promise.reject(new EtcdFault("denied", { ambiguous: false, reason: "denied" }));
+  const fake = new FakeMembership(["a", "10.0.0.1"], ["c", "10.0.0.3"]);
+  fake.addLearner = () => Promise.reject(new EtcdFault("denied", { ambiguous: false, reason: "denied" }));
   const { members, waitReasons } = joinOnce(fake);
   await rejects(members, { name: "AbortError" });
   deepEqual(waitReasons, [
     "the cluster to add this member: denied. Joining requires an --etcd-user with the root role.",
-  ]);
-});
-
-Deno.test("join suggests --bootstrap if there may never have been a cluster", async () => {
-  const fake = new FakeMembership();
-  fake.list = () => Promise.reject(new EtcdFault("nobody there", { ambiguous: true, reason: "failed" }));
-  const { members, waitReasons } = joinOnce(fake);
-  await rejects(members, { name: "AbortError" });
-  deepEqual(waitReasons, [
-    "the cluster to add this member: nobody there. Only if the cluster has never existed, start all hosts with --bootstrap.",
   ]);
 });
 
@@ -129,5 +119,5 @@ Deno.test("[I-1] mayBootstrap does not mistake a restarting member for one witho
   const cluster = { ...CLUSTER, hosts: [other, self], self, bootstrap: true };
   const peers = new Peers(cluster);
   const { signal } = new AbortController();
-  equal(await mayBootstrap(cluster, { peers, onWait: () => {}, signal }), false);
+  equal(await mayBootstrap(cluster, { peers, isRequested: () => true, onWait: () => {}, signal }), false);
 });

@@ -1,0 +1,161 @@
+/**
+ * `distrilock cluster`. `add` and `remove` are requests to a working cluster. `bootstrap` and `recover` are
+ * for a cluster that cannot serve, so they run on a server and leave a marker for its daemon.
+ *
+ * @module
+ */
+import { existsSync } from "node:fs";
+import { setTimeout as sleep } from "node:timers/promises";
+import { parseEnv } from "node:util";
+import { EXIT_CODES, type ParsedArgs, UsageError } from "../../client/cli/command.ts";
+import { flushMessages, printData, printMessage } from "../../client/cli/output.ts";
+import { QUERY_DEFAULTS, readServers, type Servers, withClientOf } from "../../client/cli/session.ts";
+import type { Administrator } from "../../client/typescript/client.ts";
+import { LockError } from "../../client/typescript/errors.ts";
+import { hasHistory } from "../cluster/managed/etcd_process.ts";
+import { Markers } from "../cluster/managed/markers.ts";
+import { Peers } from "../cluster/managed/member.ts";
+import { recoveryObstacle } from "../cluster/managed/recovery.ts";
+import { configOf, managedCluster, type ReadVariable } from "../config/config.ts";
+import { hostName, type ManagedCluster, MemberError } from "../config/managed_cluster.ts";
+import { ifExists } from "../store/directory/local/files.ts";
+import { parseToken } from "./repair.ts";
+
+/** How long a command waits for the servers. */
+const TIMEOUT_MS = 120_000;
+/** etcd refuses a change of membership until all members have been connected for 5 s. */
+const RETRY_MS = 20_000;
+const POLL_MS = 250;
+/** The environment files of the systemd unit. The second overrides the first. */
+const UNIT_FILES = ["/etc/distrilock/init.env", "/etc/distrilock/daemon.env"];
+
+const RECOVERY_RISKS = `This makes this server the only member of the cluster, and cannot be undone.
+
+- Changes that had not reached this server are lost: locks, leases, values and job records.
+- New grants pause until forgotten holders have timed out. The pause cannot cover a forgotten
+  lease or minimum hold that lasts longer, so such a lock can be granted twice.
+- The other servers must stay off until their data is deleted. If a majority of them start
+  where they cannot reach this server, they grant the same locks.
+`;
+
+/** Runs the command, and resolves to its exit code. Throws a UsageError, LockError or MemberError. */
+export async function runCluster(args: ParsedArgs, env: ReadVariable): Promise<number> {
+  const [verb, server] = args.operands;
+  if (verb === "add" || verb === "remove") {
+    if (server === undefined) throw new UsageError(`Missing argument HOST for "cluster ${verb}".`);
+    return await (verb === "add" ? add : remove)(readServers(args), server);
+  }
+  if (server !== undefined) {
+    throw new UsageError(`Unexpected argument "${server}": run "cluster ${verb}" on that server itself.`);
+  }
+  const cluster = localCluster(args, env);
+  return await (verb === "bootstrap" ? bootstrap(cluster) : recover(cluster, args));
+}
+
+async function add(servers: Servers, server: string): Promise<number> {
+  const member = await administer(servers, (administrator) => administrator.addServer(server));
+  const votes = async () => {
+    const { etcdMembers } = await administer(servers, (administrator) => administrator.health());
+    return etcdMembers.some(({ name, role }) => name === member && role !== "learner" && role !== "down");
+  };
+  if (await waitUntil(votes)) return report(`Server ${server} is a voting member of the cluster.`);
+  printMessage(
+    `Server ${server} was admitted, but has not caught up. Start it with an empty data directory and check ` +
+      `its log. To cancel, run "distrilock cluster remove ${server}".`,
+  );
+  return EXIT_CODES.unreachable;
+}
+
+async function remove(servers: Servers, server: string): Promise<number> {
+  if (await administer(servers, (administrator) => administrator.removeServer(server))) {
+    return report(`The cluster no longer expects server ${server}.`);
+  }
+  return decline(`Cannot remove ${server}: no server of that name is down. See "distrilock status".`);
+}
+
+/** Sends an idempotent request, and repeats it for a while if the store is unavailable. */
+async function administer<T>(
+  servers: Servers,
+  send: (administrator: Administrator) => Promise<T>,
+): Promise<T> {
+  for (const endMs = performance.now() + RETRY_MS;; await sleep(POLL_MS)) {
+    try {
+      return await withClientOf(servers, QUERY_DEFAULTS, ({ administrator }) => send(administrator));
+    } catch (error) {
+      const isTemporary = error instanceof LockError && error.code === "STORE_UNAVAILABLE";
+      if (!isTemporary || performance.now() > endMs) throw error;
+    }
+  }
+}
+
+async function bootstrap(cluster: ManagedCluster): Promise<number> {
+  const [owner] = hasHistory(cluster) ? [hostName(cluster.self)] : await new Peers(cluster).withHistory();
+  if (owner) return decline(`Cannot bootstrap a cluster: ${owner} already has data. Nothing was changed.`);
+  const markers = new Markers(cluster);
+  // A daemon that has just been started may not have created its directory yet.
+  if (await waitUntil(() => existsSync(cluster.directory))) {
+    markers.write("bootstrap");
+    if (await waitUntil(() => !markers.has("bootstrap"))) return report("The servers have formed a cluster.");
+    markers.remove("bootstrap");
+  }
+  throw new MemberError("Cannot bootstrap a cluster: all servers must be running. Check this server's log.");
+}
+
+async function recover(cluster: ManagedCluster, args: ParsedArgs): Promise<number> {
+  const tokensAbove = parseToken(args.text("tokens-above"));
+  const obstacle = await recoveryObstacle(cluster);
+  if (obstacle) return decline(`Cannot recover the cluster: ${obstacle}. Nothing was changed.`);
+  await printData(`${RECOVERY_RISKS}\n`);
+  if (!args.has("accept-data-loss")) {
+    if (!Deno.stdin.isTerminal()) {
+      throw new UsageError("Nothing was changed. To confirm, pass --accept-data-loss.");
+    }
+    if (prompt('Type "recover" to continue:') !== "recover") return decline("Nothing was changed.");
+  }
+  const markers = new Markers(cluster);
+  markers.remove("recovered");
+  markers.write("recover", `${tokensAbove ?? ""}`);
+  printMessage("Waiting for this server to restart and recover. If nothing restarts it, start it yourself.");
+  await flushMessages();
+  await waitUntil(() => !markers.has("recover") && !markers.has("recovering"));
+  markers.remove("recover");
+  const text = markers.read("recovered");
+  if (text === undefined) {
+    throw new MemberError("The cluster has not been recovered. Check this server's log.");
+  }
+  await printData(
+    `${text.trimEnd()}\nThis server is now the only member. Next, run "distrilock cluster add".\n`,
+  );
+  return EXIT_CODES.ok;
+}
+
+/** Returns this host's settings: from the options of `serve`, or else from the systemd unit's files. */
+function localCluster(args: ParsedArgs, env: ReadVariable): ManagedCluster {
+  const read = (variables: ReadVariable) => managedCluster(configOf(args, variables, Deno.readTextFileSync));
+  const readUnit = () => {
+    const texts = UNIT_FILES.map((path) => ifExists(() => Deno.readTextFileSync(path)) ?? "");
+    const variables = parseEnv(texts.join("\n")) as Record<string, string | undefined>;
+    return read((name) => env(name) ?? variables[name]);
+  };
+  const cluster = read(env) ?? readUnit();
+  if (cluster) return cluster;
+  throw new UsageError('This host has no managed etcd. Run this on a server, with the options of "serve".');
+}
+
+/** Resolves to false after the timeout. */
+async function waitUntil(condition: () => boolean | Promise<boolean>): Promise<boolean> {
+  for (const endMs = performance.now() + TIMEOUT_MS; performance.now() < endMs; await sleep(POLL_MS)) {
+    if (await condition()) return true;
+  }
+  return false;
+}
+
+function report(message: string): number {
+  printMessage(message);
+  return EXIT_CODES.ok;
+}
+
+function decline(message: string): number {
+  printMessage(message);
+  return EXIT_CODES.nothing;
+}

@@ -1,0 +1,171 @@
+/**
+ * Runs the runbook's commands for membership, leaked keys and a lost quorum, on hosts with default options.
+ *
+ * @module
+ */
+import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
+import { RunbookLab } from "../../../support/etcd/runbook_lab.ts";
+import { eventually } from "../../../support/eventually.ts";
+import { commandsOf } from "../../../support/guides.ts";
+import { NO_MACHINES } from "../../../support/machines.ts";
+
+const ignore = (NO_ETCD ?? NO_MACHINES) !== undefined;
+const AS_ADMIN = "--client-config secrets/clients/admin.json";
+const THREE = ["lock1", "lock2", "lock3"];
+const runbook = (heading: string) => commandsOf("runbook", heading);
+
+Deno.test("[I-1] [I-6] [P-167] a cluster grows from one server to five, and shrinks, without losing a lock", {
+  ignore,
+}, async (test) => {
+  await using lab = new RunbookLab([...THREE, "lock4", "lock5"]);
+  await lab.install();
+  await lab.must(`distrilock init secrets --servers lock1 --managed-etcd --clients app1
+    ssh root@lock1 sh <secrets/servers/lock1/install.sh
+    ssh root@lock1 distrilock cluster bootstrap
+    ssh root@app1 mkdir -p /etc/distrilock
+    scp secrets/clients/app1.json root@app1:/etc/distrilock/client.json`);
+  const load = await lab.startLoad();
+  const [[add = ""], [update = ""]] = [runbook("Add servers"), runbook("Update the servers")];
+
+  await test.step("a member that never starts does not count toward the quorum, and can be removed", async () => {
+    await using admin = await lab.connect("admin");
+    await admin.administrator.addServer(lab.address("lock5"));
+    await load.assertIntact();
+    await lab.must(`distrilock cluster remove lock5 ${AS_ADMIN}`);
+  });
+  await test.step("from one to three", async () => {
+    await lab.must(add.replace(",lock4,lock5", "").replace("lock4 lock5", "lock2 lock3"));
+    deepEqual(await lab.voters(), THREE);
+    // Repeating the command is harmless. The Kubernetes guide passes the key through a pipe like this.
+    await lab.must(`echo ${lab.clientConfig("admin").accessKey} |
+      ssh root@lock1 distrilock cluster add lock3 --access-key-file /dev/stdin`);
+    await lab.must(update);
+    await load.assertIntact();
+  });
+  await test.step("from three to five", async () => {
+    await lab.must(add);
+    deepEqual(await lab.voters(), [...THREE, "lock4", "lock5"]);
+    await lab.must(update);
+    await load.assertIntact();
+  });
+  await test.step("back to three, but never by removing a running server", async () => {
+    equal((await lab.run(`distrilock cluster remove lock5 ${AS_ADMIN}`)).code, 1);
+    await lab.must(`distrilock init secrets --servers ${THREE}\n${update}\n${runbook("Remove servers")}`);
+    deepEqual(await lab.voters(), THREE);
+    await load.assertIntact();
+  });
+  await load.finish();
+});
+
+Deno.test(
+  "[I-1] a cluster gets new keys, and recovers from the loss of two servers",
+  { ignore },
+  async (test) => {
+    await using lab = new RunbookLab(THREE);
+    await lab.install();
+    await lab.must(commandsOf("deployment/high-availability", "Deploy three servers")[1]!);
+    await lab.must("until ssh root@lock1 distrilock status --check; do sleep 1; done");
+
+    await test.step("[I-6] [I-10] old keys are refused everywhere, and no lock is lost", () =>
+      replaceKeys(lab));
+    await test.step("[P-168] the survivor recovers, and old members stay out", () => loseQuorum(lab));
+    await test.step("[P-166] three empty disks form no cluster", async () => {
+      for (const host of THREE) {
+        await lab.must(
+          `ssh root@${host} systemctl kill -s KILL distrilock\n${wipe(host)}`,
+        );
+      }
+      for (const host of THREE) await lab.must(`ssh root@${host} sh <secrets/servers/${host}/install.sh`);
+      for (const host of THREE) await lab.logged(host, "no server has any.*distrilock cluster bootstrap");
+      equal((await lab.run(`distrilock status ${AS_ADMIN}`)).code, 69);
+    });
+  },
+);
+
+function wipe(host: string): string {
+  return `ssh root@${host} 'systemctl stop distrilock; rm -r /var/lib/distrilock/etcd'`;
+}
+
+async function replaceKeys(lab: RunbookLab): Promise<void> {
+  const load = await lab.startLoad();
+  await lab.must("cp -r secrets old");
+  const { accessKey } = lab.clientConfig("admin");
+  equal(
+    (await lab.run(`ssh root@lock1 grep -rqF ${accessKey} /etc/distrilock .config /var/lib/distrilock`)).code,
+    1,
+  );
+  equal((await lab.run("ssh root@lock1 distrilock drain")).code, 77);
+  const oldAccess = lab.clientConfig("app1");
+  await lab.must(runbook("Replace an access key").join("\n"));
+  const [replaceCa = "", restart = ""] = runbook("Replace the CA");
+  await lab.must(replaceCa);
+  const forwardingKey = await lab.forwardingKey();
+  await lab.must(restart);
+  await load.assertIntact();
+  await load.finish();
+
+  ok(
+    await lab.forwardingKey() !== forwardingKey,
+    "the forwarding key that an intruder could read is replaced",
+  );
+  await rejects(lab.connect("app1", { accessKey: oldAccess.accessKey }), { code: "UNAUTHENTICATED" });
+  await rejects(lab.connect("app1", { ca: oldAccess.ca, connectTimeoutMs: 1_000 }), /certificate/i);
+  equal(lab.clientConfig("app1").ca.includes(oldAccess.ca), false, "clients no longer trust the old CA");
+  for (const host of THREE) {
+    equal((await lab.run(`cmp -s old/servers/${host}/key.pem secrets/servers/${host}/key.pem`)).code, 1);
+    for (const port of [2379, 2380]) {
+      // etcd's peer port also checks that a certificate names the host that presents it.
+      const isAccepted = async (folder: string) => {
+        await lab.must(`scp ${folder}/servers/lock1/*.pem root@lock1:/tmp/`);
+        const curl =
+          `curl -fsk --http1.1 --cert /tmp/cert.pem --key /tmp/key.pem https://${host}:${port}/version`;
+        return (await lab.run(`ssh root@lock1 ${curl}`)).code === 0;
+      };
+      deepEqual([await isAccepted("old"), await isAccepted("secrets")], [false, true], `${host}:${port}`);
+    }
+  }
+}
+
+async function loseQuorum(lab: RunbookLab): Promise<void> {
+  const [recover = "", rebuild = ""] = runbook("Recover the last server");
+  const load = await lab.startLoad({ hasHolder: false });
+  await lab.must(`distrilock acquire lease --ttl 1h ${AS_ADMIN}; distrilock value cursor 42 ${AS_ADMIN}`);
+  match((await lab.run(recover)).errors, /is running with its data/);
+  for (const host of ["lock2", "lock3"]) {
+    await lab.must(`ssh root@${host} 'systemctl kill -s KILL distrilock; systemctl stop distrilock'`);
+  }
+  const unconfirmed = await lab.run(recover.replace("--accept-data-loss", ""));
+  deepEqual([unconfirmed.code, /cannot cover a forgotten\s+lease/.test(unconfirmed.output)], [64, true]);
+  const declined = await lab.run(
+    `echo no | ssh root@lock1 'script -qec "distrilock cluster recover" /dev/null'`,
+  );
+  deepEqual([declined.code, declined.output.includes('Type "recover"')], [1, true]);
+
+  const floor = 2 ** 50;
+  match(await lab.must(`${recover.trim()} --tokens-above ${floor}`), /now the only member/);
+  await lab.must(
+    "ssh root@lock2 systemctl start --no-block distrilock; ssh root@lock3 systemctl start --no-block distrilock",
+  );
+  for (const host of ["lock2", "lock3"]) await lab.logged(host, "this server was removed from the cluster");
+  // The old majority must not form its own cluster while the survivor is out of reach, either.
+  lab.machines.network("lock1").cut();
+  const starts = await Promise.all(
+    ["lock2", "lock3"].map((host) =>
+      lab.run(`ssh root@${host} 'systemctl reset-failed distrilock; systemctl restart distrilock'`)
+    ),
+  );
+  deepEqual(starts.map(({ code }) => code), [1, 1]);
+  match(
+    (await lab.run("ssh root@lock2 distrilock cluster recover --accept-data-loss")).errors,
+    /was removed/,
+  );
+  lab.machines.network("lock1").heal();
+
+  await lab.must(`${wipe("lock2")}\n${wipe("lock3")}\n${rebuild}`);
+  deepEqual(await lab.voters(), THREE);
+  await eventually("a lock is granted", () => load.holds.some(({ token }) => token > floor), 90_000);
+  await load.finish();
+  equal((await lab.run(`distrilock lock lease -n ${AS_ADMIN} -- true`)).code, 75);
+  match(await lab.must(`distrilock value cursor ${AS_ADMIN}`), /^42/);
+}
