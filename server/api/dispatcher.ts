@@ -33,7 +33,8 @@ type RequestOf<O> = Extract<CheckedRequest, { readonly op: O }>;
 export type Call =
   | JobRequest
   | RequestOf<"history" | "top" | "backup" | "restore">
-  | RequestOf<"sessions" | "kick" | "status" | "health" | "forget" | "drain" | "resumeGrants">;
+  | RequestOf<"sessions" | "kick" | "status" | "health" | "drain">
+  | RequestOf<"addServer" | "removeServer" | "resumeGrants">;
 
 export type LeaseRequest = RequestOf<"lease" | "startAttempt" | "getLease" | "renewLease" | "releaseLease">;
 
@@ -243,8 +244,10 @@ export class Dispatcher {
         return administration.status(caller);
       case "health":
         return administration.health();
-      case "forget":
-        return administration.forget(caller, request.server);
+      case "addServer":
+        return administration.addServer(caller, request.server);
+      case "removeServer":
+        return administration.removeServer(caller, request.server);
       case "resumeGrants":
         return administration.resumeGrants(caller);
       case "drain":
@@ -294,10 +297,12 @@ export class Dispatcher {
   }
 }
 
-/** Denials are audited only for operations that affect other clients. */
+/** Denials are audited only for operations that affect or reveal other clients. */
 function deniedEvent({ op }: Pick<CheckedRequest, "op">): string | undefined {
   const permission = permissionOf(op);
-  return permission === "break" || permission === "admin" ? `denied.${op}` : undefined;
+  return permission === "break" || permission === "admin" || permission === "monitor"
+    ? `denied.${op}`
+    : undefined;
 }
 
 function auditedArguments(request: Command | LeaseRequest): LogFields {
