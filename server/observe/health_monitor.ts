@@ -114,7 +114,8 @@ export class HealthMonitor {
     const [standbys, etcd] = await Promise.all([cluster.standbys(), cluster.readEtcd?.()]);
     const servers: ServerReport[] = [own, ...standbys];
     this.isClockWrong = wrongClocks(servers).includes(own);
-    const missing = missingServers(saved.get("servers") ?? [], servers.map(({ name }) => name));
+    const members = cluster.hostCount ? etcd?.members.map(({ name }) => name) : undefined;
+    const missing = missingServers(saved.get("servers") ?? [], servers.map(({ name }) => name), members);
     for (const name of missing) servers.push({ name, role: "down" });
     this.#save("servers", servers.map(({ name }) => name));
     return this.#latest = assessHealth({ servers, etcd, hostCount: cluster.hostCount, wallMs });

@@ -133,13 +133,23 @@ function failuresTolerated(servers: readonly ServerHealth[], members: readonly E
 /**
  * Returns the known servers that are not running. A server with a new name replaces a missing one, as when a
  * container is recreated. Names can repeat, because daemons on one host have the same default name.
+ *
+ * With managed etcd, there are no more servers than `members`, so a removed member takes its server along.
  */
-export function missingServers(known: readonly string[], running: readonly string[]): string[] {
+export function missingServers(
+  known: readonly string[],
+  running: readonly string[],
+  members: readonly string[] = [],
+): string[] {
   const missing = [...known];
   for (const name of running) {
     if (missing.includes(name)) missing.splice(missing.indexOf(name), 1);
   }
-  return missing.slice(0, Math.max(0, known.length - running.length));
+  // A server's default name is its host name without the domain.
+  const hosts = members.map((member) => member.split(/[.:]/)[0]);
+  missing.sort((one, other) => Number(hosts.includes(other)) - Number(hosts.includes(one)));
+  const expected = Math.min(known.length, members.length || Infinity);
+  return missing.slice(0, Math.max(0, expected - running.length));
 }
 
 /**

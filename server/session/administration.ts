@@ -107,10 +107,7 @@ export class Administration {
     const { sessions, health, roster } = this.#options;
     const member = await roster?.remove(server);
     if (member === "running") return { found: false };
-    let found = await health.forget(server);
-    // A member has its host's full name, whereas a server's default name has no domain.
-    if (member === "removed" && !found) await health.forget(server.split(/[.:]/)[0]!);
-    found ||= member === "removed";
+    const found = member === "removed" || await health.forget(server);
     if (found) sessions.audit("cluster.remove", { ...auditFields(caller), server });
     return { found };
   }

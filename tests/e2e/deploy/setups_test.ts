@@ -4,7 +4,7 @@ import { SOFTWARE_VERSION } from "../../../client/protocol/version.ts";
 import { temporaryDirectory } from "../../support/daemon/daemon.ts";
 import { NO_ETCD } from "../../support/etcd/etcd_cluster.ts";
 import { eventually } from "../../support/eventually.ts";
-import { commandsOf } from "../../support/guides.ts";
+import { commandsOf, runbookBlock } from "../../support/guides.ts";
 import { holdCommand, Machines, NO_MACHINES } from "../../support/machines.ts";
 
 const HOSTS = ["app1", "app2"];
@@ -153,8 +153,8 @@ Deno.test("three daemons: a job keeps its lock when one host dies and is replace
   const rival = await machines.run("ssh root@app1 distrilock lock job --wait 5s -- true");
   equal(rival.code, 75, `app1 still holds the lock: ${rival.errors}`);
 
-  const [replace] = commandsOf("runbook", "Replace a server");
-  const update = commandsOf("runbook", "Update the servers").join().replace("lock1 ", "");
+  const replace = runbookBlock("Replace a server");
+  const update = runbookBlock("Update the servers").replace("lock1 ", "");
   await machines.must(`timeout 3m sh -ec '${replace}\n${update}'`);
   await machines.must("ssh root@app1 touch /tmp/end");
   const { code, errors } = await job;

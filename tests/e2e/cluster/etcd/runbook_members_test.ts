@@ -54,13 +54,7 @@ Deno.test("[I-1] [I-6] [P-167] a cluster grows from one server to five, and shri
       `distrilock init secrets --servers ${THREE}\n${update}\n${runbookBlock("Remove servers")}`,
     );
     deepEqual(await lab.voters(), THREE);
-    await load.assertIntact();
-  });
-  await test.step("a server is replaced", async () => {
-    await lab.must(`ssh root@lock1 systemctl disable --now distrilock\n${wipe("lock4")}`);
-    await lab.must(runbookBlock("Replace a server"));
-    await lab.must(update.replace("lock1 ", ""));
-    deepEqual(await lab.voters(), ["lock2", "lock3", "lock4"]);
+    await lab.must("until ssh root@lock1 distrilock status --check; do sleep 1; done");
     await load.assertIntact();
   });
   await load.finish();

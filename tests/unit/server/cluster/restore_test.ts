@@ -238,3 +238,13 @@ Deno.test("a daemon that stops during a restore does not finish it", async () =>
 
   ok(restores.pauses < 3, `${restores.pauses} pauses`);
 });
+
+Deno.test("[I-21] a loss outlives a term that has not requested its recovery", async () => {
+  await using cluster = new TestCluster();
+  await (await cluster.start()).daemon.stop();
+  cluster.etcd.set(KEYS.head, encodeValue({ ...headOf(cluster.etcd), loss: "rollback" }));
+  await append(cluster.etcd, valueRecords(1));
+
+  await cluster.start();
+  equal((await cluster.logged("store.recovery")).cause, "rollback");
+});

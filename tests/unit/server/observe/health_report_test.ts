@@ -48,6 +48,8 @@ Deno.test("[P-143] certificates and etcd's disk are warnings before they are pro
 Deno.test("[P-144] a new server replaces a missing one, and equal names count separately", () => {
   deepEqual(missingServers(["a", "b", "c"], ["a", "c", "d"]), []);
   deepEqual(missingServers(["a", "a", "a"], ["a", "a"]), ["a"]);
+  deepEqual(missingServers(["a", "b", "c"], ["a"], ["a.example:2379", "c.example:2379"]), ["c"]);
+  deepEqual(missingServers(["a", "b"], ["a"], ["10.0.0.1:2379"]), []);
 });
 
 Deno.test("[P-145] a restart is not announced, and a crash loop stays announced", () => {

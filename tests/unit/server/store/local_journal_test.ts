@@ -2,6 +2,8 @@
 import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { compatible, MODES } from "../../../../client/protocol/modes.ts";
+import { isDirectoryDamaged } from "../../../../server/cli/repair.ts";
+import { readConfig } from "../../../../server/config/config.ts";
 import { openFile } from "../../../../server/store/directory/local/files.ts";
 import { UNSYNCED_GRACE_MS_MAX } from "../../../../server/store/directory/local/journal.ts";
 import { JobStore } from "../../../../server/jobs/records.ts";
@@ -180,6 +182,22 @@ Deno.test("[I-21] unsynced lines that are missing without a reboot count as a po
 
   equal(waitedMs(fixture, await fixture.restart(), "x"), GRACE_MS);
   equal(waitedMs(fixture, await fixture.restart(), "x"), 0);
+});
+
+Deno.test("a power failure that needs no pause is not mistaken for a second one at the next restart", async () => {
+  using fixture = new StoreFixture();
+  const disk = new FaultyDisk();
+  const first = await fixture.restart(disk);
+  // While a lock without a grace period is held, timestamps make the journal longer.
+  first.serve();
+  first.grant("held");
+  fixture.pass(10_000);
+  disk.losePower(fixture);
+  const lock = (await fixture.restart()).grant("x", { session: RESUMABLE });
+
+  const daemon = await fixture.restart();
+  ok(daemon.resume(RESUMABLE));
+  ok(daemon.holds(lock));
 });
 
 Deno.test("[I-12] only locks that could outlast the recovery pause are synced", async () => {
@@ -364,6 +382,22 @@ Deno.test("compaction keeps values, held locks and restored locks", async () => 
   ok(daemon.resume(session));
   ok(daemon.holds(held));
   deepEqual(daemon.readValue("held"), { text: "kept", valid: true });
+});
+
+Deno.test("[I-21] a journal that is cut short just after a compaction is damaged", async () => {
+  using fixture = new StoreFixture();
+  const daemon = await fixture.restart();
+  const path = pathOf(fixture.directory, "journal");
+  const { ino } = Deno.statSync(path);
+  daemon.grant("kept", { session: RESUMABLE });
+  while (Deno.statSync(path).ino === ino) {
+    daemon.release(daemon.grant("big", { session: RESUMABLE, reason: "x".repeat(1_500_000) }));
+    fixture.pass(2);
+  }
+  daemon.kill();
+  Deno.truncateSync(path, Deno.readFileSync(path).indexOf(0x0a) + 1);
+
+  ok(await isDirectoryDamaged(readConfig([`--directory=${fixture.directory}`], () => undefined, () => "")));
 });
 
 Deno.test("[I-1] a snapshot does not erase a lock that reuses the ids of an ended request", async () => {

@@ -13,6 +13,8 @@ import { pathOf } from "../../../../server/store/directory/local/owner.ts";
 import { decodeValue, encodeValue, type Head, weightOf } from "../../../../server/store/etcd/keys.ts";
 import { repairEtcd } from "../../../../server/store/etcd/repair.ts";
 import { encodeLine } from "../../../../server/store/journal/codec.ts";
+import { Replay } from "../../../../server/store/journal/replay.ts";
+import { lastRecoveryOf, requestRecovery } from "../../../../server/store/recovery.ts";
 import type { RepairOptions } from "../../../../server/store/repair.ts";
 import { endPause } from "../../../support/daemon/backup.ts";
 import { startDaemon, startOnEtcd, temporaryDirectory } from "../../../support/daemon/daemon.ts";
@@ -277,6 +279,37 @@ Deno.test("[P-154] after a repair, known leases are kept but not confirmed, and 
     text: "old",
     valid: false,
   });
+});
+
+Deno.test("[P-154] during the pause a retry does not confirm a lease, and its release does not confirm a value", async () => {
+  using directory = new Directory();
+  const request = [{ name: "a", ttl: HOUR_MS }, { headers: { "idempotency-key": "call-1" } }] as const;
+  let path: string, key: string;
+  {
+    await using daemon = await directory.start();
+    const { lock, version, ...grant } = await daemon.rest.acquire(...request);
+    [path, key] = [`/v1/locks/${lock}`, grant.key];
+    equal(
+      (await daemon.rest.request(`PUT ${path}/value`, { key, body: { value: "old", version } })).status,
+      200,
+    );
+  }
+  await directory.repair({ cause: "rollback" });
+
+  await using daemon = await directory.start();
+  equal((await daemon.rest.request("POST /v1/locks", { body: request[0], ...request[1] })).status, 503);
+  equal((await daemon.rest.request(`DELETE ${path}`, { key })).status, 200);
+  await endPause(daemon.url);
+  deepEqual((await daemon.rest.acquire({ name: "a" })).value, { text: "old", valid: false });
+});
+
+Deno.test("[P-154] a power failure during a recovery neither shortens nor weakens it", () => {
+  const replay = new Replay();
+  requestRecovery(replay, { cause: "restore", pauseMs: 90_000, tokenFloor: HIGH_TOKEN });
+  requestRecovery(replay, { cause: "power", pauseMs: 1_000 });
+
+  const { cause, pauseMs, tokenFloor } = lastRecoveryOf(replay)!;
+  deepEqual([cause, pauseMs, tokenFloor], ["restore", 90_000, HIGH_TOKEN]);
 });
 
 Deno.test("[I-2] [I-21] daemons notice a rollback of etcd, recover once, and report it everywhere", async () => {
