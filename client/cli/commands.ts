@@ -532,7 +532,7 @@ A TIME is a duration before now (2h), a local time (03:00 or "2027-01-31 03:00:1
     operands: "NAME [TEXT]",
     summary: "Get or set the value stored with a lock",
     description:
-      `Without TEXT, prints the stored value without waiting for the lock. Exits with 1 if there is no value. If the last writer died while holding the lock, the value is invalid: it is still printed, but the exit code is 76.
+      `Without TEXT, prints the stored value without waiting for the lock. Exits with 1 if there is no value. If the last writer died while holding the lock, or the store has lost data since, the value is invalid: it is still printed, but the exit code is 76.
 
 With TEXT, acquires NAME in update (PW) mode, stores TEXT (up to ${VALUE_BYTES_MAX} bytes; '' deletes the value) and releases the lock. Exits with 75 if the lock is not acquired in time.`,
     options: [...waitOptions(), ...QUERY_OPTIONS],

@@ -163,7 +163,9 @@ export async function value(args: ParsedArgs): Promise<number> {
     return EXIT_CODES.nothing;
   }
   if (!found.valid) {
-    printMessage(`The value of "${name}" is invalid: its writer died before it released the lock.`);
+    printMessage(
+      `The value of "${name}" is invalid: its writer died holding the lock, or the store has lost data.`,
+    );
   }
   return found.valid ? EXIT_CODES.ok : EXIT_CODES.lost;
 }

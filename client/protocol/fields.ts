@@ -221,7 +221,8 @@ export interface ExplainedName extends NameReport {
 export interface ValueBlock {
   readonly text: string;
   /**
-   * False when its last writer died before it released the lock: check the guarded data before you trust the
+   * False if its last writer died before it released the lock, or the store has lost data since:
+   * check the guarded data before you trust the
    * value.
    */
   readonly valid: boolean;

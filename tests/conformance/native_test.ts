@@ -40,7 +40,7 @@ rule("[P-10] a hello with another version gets UNSUPPORTED and is disconnected",
   const peer = await connect({ hello: false });
   const { error } = await peer.request({ id: 1, op: "hello", version: 2, token: "of a later protocol" });
   equal(error.code, "UNSUPPORTED");
-  match(error.message, /speaks 1\.$/);
+  match(error.message, /speaks 1\. It is distrilock [\d.]+\. Upgrade the server\.$/);
   equal(await peer.receive(), undefined);
 });
 

@@ -31,7 +31,7 @@ class BaseLock:
             self.tokens.setdefault(part["name"], part["token"])
         self.slot: Optional[int] = grant.get("slot")  # zero-based; the first if several were taken
         self.slots: Dict[int, int] = {part["slot"]: part["token"] for part in parts if "slot" in part}
-        # Values stored by previous holders: `text`, and `valid` (False if the writer died without releasing).
+        # Values stored by previous holders: `text`, and `valid` (False after a crash or data loss).
         self.values: Dict[str, Message] = {part["name"]: part["value"] for part in parts if "value" in part}
         self.mode: str = grant["mode"]
         self._lost = Latch()

@@ -173,5 +173,6 @@ async function loseQuorum(lab: RunbookLab): Promise<void> {
   await eventually("a lock is granted", () => load.holds.some(({ token }) => token > floor), 90_000);
   await load.finish();
   equal((await lab.run(`distrilock lock lease -n ${AS_ADMIN} -- true`)).code, 75);
-  match(await lab.must(`distrilock value cursor ${AS_ADMIN}`), /^42/);
+  const value = await lab.run(`distrilock value cursor ${AS_ADMIN}`);
+  deepEqual([value.output.trim(), /is invalid/.test(value.errors)], ["42", true]);
 }
