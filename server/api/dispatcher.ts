@@ -55,9 +55,6 @@ const AUDIT_EVENTS: Readonly<Partial<Record<CheckedRequest["op"], string>>> = {
   removeJob: "job.remove",
 };
 
-/** The requests whose success tells a holder that it still has its lock. */
-const CONFIRMING_OPS: ReadonlySet<Command["op"]> = new Set(["renew", "verify", "set", "convert"]);
-
 export interface DispatcherOptions extends SessionContext {
   readonly leases: Leases;
   readonly jobs: Jobs;
@@ -170,9 +167,6 @@ export class Dispatcher {
     const session = caller.id;
     const request = command.id;
     const now = clock.now();
-    if (caller.locks.isConnectionless && CONFIRMING_OPS.has(command.op)) {
-      this.#options.leases.requireCertain();
-    }
     switch (command.op) {
       case "release":
         return table.release({ session, request, lock: command.lock }, now);

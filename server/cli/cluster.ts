@@ -33,7 +33,8 @@ const RECOVERY_RISKS = `This makes this server the only member of the cluster, a
 
 - Changes that had not reached this server are lost: locks, leases, values and job records.
 - New grants pause until forgotten holders have timed out. The pause cannot cover a forgotten
-  lease or minimum hold that lasts longer, so such a lock can be granted twice.
+  lease, grace period or minimum hold that lasts longer, so such a lock can be granted twice.
+- Every holder loses its lock. A known lease stays reserved for its TTL, unless you break it.
 - The other servers must stay off until their data is deleted. If a majority of them start
   where they cannot reach this server, they grant the same locks.
 `;

@@ -206,7 +206,6 @@ export class Leases {
     const idempotencyKey = requester.idempotencyKey && scopedKey(requester.access, requester.idempotencyKey);
     const original = this.#findOriginal(sessionId, command, idempotencyKey);
     const joined = original ? undefined : this.#findSame(sessionId, command);
-    if ((original ?? joined)?.state === "held") this.requireCertain();
     const lease = original ?? joined ??
       this.#begin(sessionId, command, { ...requester, idempotencyKey });
     lease.session.updateAccess(requester.access, lease.request);
@@ -228,16 +227,6 @@ export class Leases {
       this.#idempotencyKeys.join(idempotencyKey, saved, clock.now());
     }
     return { lease, isNew: isFirst || (idempotencyKey !== undefined && idempotencyKey === lease.reportedTo) };
-  }
-
-  /**
-   * Throws while a recovery cannot tell whether the known leases have passed to other holders. Unlike a
-   * session, a key can come back at any time, and would take a lease that had ended for a new grant [P-154].
-   */
-  requireCertain(): void {
-    const { isDoubtful, pauseText } = this.#options.sessions.store.recovery;
-    if (!isDoubtful) return;
-    throw new Refusal({ code: "STORE_UNAVAILABLE", message: `Cannot confirm the lease. ${pauseText}` });
   }
 
   /** Starts an attempt on the lease that a key has on a name, and returns the lease [P-152]. */

@@ -14,10 +14,12 @@
  * @module
  */
 import type { RecoveryCause, RecoveryStatus } from "../../client/protocol/messages.ts";
+import type { SessionId } from "../lock/commands.ts";
+import { isKeptSession, keptSessionId } from "../lock/minimum_hold.ts";
 import { graceMsOf } from "../lock/request.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Task, Timers } from "../runtime/deadlines.ts";
-import type { JournalRecord, SavedLock } from "./journal/records.ts";
+import type { JournalRecord, SavedLock, SavedSession } from "./journal/records.ts";
 import type { Replay } from "./journal/replay.ts";
 
 /** The pause if the grace periods of the missing sessions are unknown. */
@@ -36,7 +38,7 @@ const CAUSES: Readonly<Record<RecoveryCause, string>> = {
 /** What is known about a loss. */
 export interface Loss {
   readonly cause: RecoveryCause;
-  /** How long the holder of a missing lock may rely on it, unless that is a lease. */
+  /** How long the holder of a missing lock may rely on it, as far as that is known. */
   readonly pauseMs: number;
   /** A number above the tokens of the missing state. */
   readonly tokenFloor: number;
@@ -51,11 +53,11 @@ export interface SavedRecovery extends Loss {
 
 /** Returns the pause after a loss of unknown extent, given the sessions that are known. */
 export function pauseMsFor(
-  sessions: Iterable<{ graceMs: number; isConnectionless?: boolean | undefined }>,
+  sessions: Iterable<Pick<SavedSession, "graceMs" | "isConnectionless" | "validForMs">>,
 ): number {
   let pauseMs = UNKNOWN_GRACE_MS;
-  for (const { graceMs, isConnectionless } of sessions) {
-    if (!isConnectionless) pauseMs = Math.max(pauseMs, graceMs);
+  for (const { graceMs, isConnectionless, validForMs = 0 } of sessions) {
+    if (!isConnectionless) pauseMs = Math.max(pauseMs, graceMs, validForMs);
   }
   return pauseMs;
 }
@@ -76,7 +78,8 @@ export function requestRecovery(
   pauseMs ??= pauseMsFor([...replay.sessions.values()].map(({ saved }) => saved));
   const records: JournalRecord[] = [];
   for (const lock of replay.requests()) {
-    if (mustDrop(lock, cause, pauseMs)) records.push([lock.id, lock.lock]);
+    if (cause !== "power") records.push(...disown(lock, tokenFloor));
+    else if (!wasSynced(lock, pauseMs)) records.push([lock.id, lock.lock]);
   }
   records.push({
     map: "recovery",
@@ -88,13 +91,39 @@ export function requestRecovery(
 }
 
 /**
- * Whether to drop a request that may have changed or ended in the missing part. Its client would otherwise be
- * told that it still has the lock. The pause reserves its names instead.
+ * Whether a power failure cannot have lost a change of this request. The others are dropped, or a client
+ * could be told that it still has a lock that has ended. The pause reserves their names instead.
  */
-function mustDrop({ session, saved }: SavedLock, cause: RecoveryCause, pauseMs: number): boolean {
-  const isCovered = graceMsOf(session, saved.ttlMs ?? Infinity, saved.command.atLeastMs) <= pauseMs;
-  // A lease stays, in case an operator ends the pause. See `Recovery.isDoubtful`.
-  return isCovered && (cause === "power" || !session.isConnectionless);
+function wasSynced({ session, saved }: SavedLock, pauseMs: number): boolean {
+  return graceMsOf(session, saved.ttlMs ?? Infinity, saved.command.atLeastMs) > pauseMs;
+}
+
+/**
+ * Takes a request from its holder for good, because it may have ended and passed on in the missing part. A
+ * lease or minimum hold may outlast the pause, so a kept lock reserves its names (`minimum_hold.ts`). That
+ * has another token and no open value, so that nothing confirms what the former holder believes.
+ */
+function disown({ id, lock, session, saved }: SavedLock, tokenFloor: number): JournalRecord[] {
+  if (isKeptSession(id)) return [];
+  const { client, account, graceMs, isConnectionless, sinceMs } = session;
+  const { atLeastMs = 0, atLeastFromMs = 0 } = saved.command;
+  if (saved.entries[0]!.token === 0 || !(isConnectionless || atLeastMs > 0)) return [[id, lock]];
+  const keptId = keptSessionId(id as SessionId, saved.arrival);
+  const kept = {
+    ...saved,
+    command: { ...saved.command, owner: undefined, yieldNotice: undefined },
+    entries: saved.entries.map((entry) => ({
+      ...entry,
+      token: Math.max(entry.token, tokenFloor),
+      valueOpen: false,
+    })),
+    // A renewal may be missing. The table ends a restored lock one TTL from then at the latest.
+    ...isConnectionless
+      ? { endsMs: null }
+      : { endsMs: saved.sinceMs + atLeastFromMs + atLeastMs, ttlMs: null },
+  };
+  const keptSession = { client, account, graceMs: isConnectionless ? graceMs : 0, isConnectionless, sinceMs };
+  return [[id, lock], [keptId, null, keptSession], [keptId, lock, kept]];
 }
 
 /** A second loss never shortens or weakens a recovery that is not over. */
@@ -117,8 +146,10 @@ export function describeLoss({ cause, pauseMs, tokenFloor }: Loss): string {
     `Locks may be missing after ${CAUSES[cause]}, so grants pause for ${Math.ceil(pauseMs / 1_000)} s. ` +
     '"distrilock resume-grants" ends the pause.';
   if (cause === "power") return pause;
-  return `${pause} A missing lease or minimum hold can outlast the pause, so stop its holder. All values are ` +
-    `marked invalid, and recent jobs may run again. ${tokens} If your resources have seen a higher token, ` +
+  return `${pause} Every holder has lost its lock, but a known lease stays reserved for its TTL unless you ` +
+    "break it. A missing lock with a longer TTL, grace period or minimum hold outlasts the pause, so stop its " +
+    "holder. All values are marked invalid, and recent jobs may run again. " +
+    `${tokens} If your resources have seen a higher token, ` +
     'run "distrilock repair --tokens-above".';
 }
 
@@ -150,19 +181,6 @@ export class Recovery {
   /** Whether nothing may be granted. */
   get isPaused(): boolean {
     return this.#last !== undefined && this.#last.state !== "over";
-  }
-
-  /**
-   * Whether a lock that the journal has kept may have passed to another holder. After a power failure, the
-   * journal keeps only what was synced.
-   */
-  get isDoubtful(): boolean {
-    return this.isPaused && this.#last!.cause !== "power";
-  }
-
-  /** Whether the known locks have yet to be adjusted, which happens as they are restored. */
-  get isRequested(): boolean {
-    return this.#last?.state === "requested";
   }
 
   /** Why nothing is granted, if that is the case. The text does not change during a pause. */
@@ -200,7 +218,7 @@ export class Recovery {
     this.#endsMs = clock.now() + last.pauseMs;
     timers.set(this.#task, this.#endsMs);
     if (last.state !== "requested") return;
-    apply({ ...last, isDoubtful: this.isDoubtful && last.pauseMs > 0 });
+    apply({ ...last, isDoubtful: last.cause !== "power" && last.pauseMs > 0 });
     this.#save({ ...last, state: last.pauseMs > 0 ? "paused" : "over", at: Math.round(clock.wallMs()) });
     this.#report(this.status!);
   }

@@ -17,7 +17,7 @@ export interface RepairOptions {
 
 /** The outcome of a repair. */
 export interface Repaired extends Loss {
-  /** The number of locks and waiters that it has kept. */
+  /** The number of leases and minimum holds that stay reserved. */
   readonly kept: number;
 }
 
@@ -43,5 +43,5 @@ export function requestRepair(replay: Replay, known: Known): Repaired {
 
 /** Describes a repair to its operator. `what` names the journal. */
 export function describeRepair(what: string, repaired: Repaired): string {
-  return `Rewrote ${what}, which now has ${repaired.kept} locks and waiters. ${describeLoss(repaired)}`;
+  return `Rewrote ${what}, and kept ${repaired.kept} of its locks reserved. ${describeLoss(repaired)}`;
 }

@@ -46,7 +46,6 @@ import {
   type JournalSink,
   type MapName,
   type SavedLock,
-  type SavedRequest,
   VALUES_MAP,
 } from "./journal/records.ts";
 import type { Replay } from "./journal/replay.ts";
@@ -305,7 +304,7 @@ export class Store implements Admitter {
     this.raiseTokens(tokenFloor);
     if (!isDoubtful) return;
     this.values.invalidateAll();
-    // Saves what `#restoreRequest` has changed.
+    // Saves the expiry of the reserved leases, or the next restore would start their TTL again.
     for (const request of this.table.allRequests()) this.#writer!.change(request);
   }
 
@@ -326,7 +325,6 @@ export class Store implements Admitter {
 
   #restoreRequest({ id, lock, saved }: SavedLock, epochMs: number): void {
     const { persistence, clock } = this.#options;
-    if (this.recovery.isRequested && this.recovery.isDoubtful && !isKeptSession(id)) saved = withDoubt(saved);
     const { command, entries, sinceMs, endsMs, ttlMs } = saved;
     for (const { name, mode, token } of entries) {
       const heldModes = token > 0 ? this.table.resources.get(name)?.heldModes ?? 0 : 0;
@@ -466,16 +464,6 @@ export class Store implements Admitter {
     const queries = this.#queries.size > 0 ? this.#queries.get(session) : undefined;
     return queries && queries.count >= QUERIES_MAX ? (queries.backlog ??= deferred()).promise : undefined;
   }
-}
-
-/**
- * Allows for a missing renewal by restarting a lock's TTL, and for a missing value by disowning the last one.
- */
-function withDoubt(saved: SavedRequest): SavedRequest {
-  if (saved.entries[0]!.token === 0) return saved;
-  const entries = saved.entries.map((entry) => ({ ...entry, valueOpen: false }));
-  // The table ends a restored lock one TTL from now at the latest.
-  return { ...saved, entries, endsMs: saved.ttlMs === null ? saved.endsMs : null };
 }
 
 /**

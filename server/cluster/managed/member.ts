@@ -218,11 +218,13 @@ export class Member {
       try {
         const member = (await membership.list()).find(({ id }) => id === memberId);
         if (!member) continue;
-        if (!member.isLearner) return;
-        await membership.promote(member.id);
-        return log.info("etcd.promoted");
+        if (member.isLearner) {
+          await membership.promote(member.id);
+          log.info("etcd.promoted");
+        }
+        return this.#markers.remove("learner");
       } catch (error) {
-        if (!(error instanceof EtcdFault)) throw error;
+        if (!(error instanceof EtcdFault || isSystemError(error))) throw error;
         this.#logWaiting(`the cluster to confirm that this member votes: ${error.message}`);
         await sleep(JOIN_RETRY_MS);
       }
@@ -253,6 +255,7 @@ export class Member {
     this.#markers.remove("bootstrap");
     if (isNew) return { state: "new", members: bootstrapMembers(cluster) };
     if (directory.hasHistory) return { state: "existing", members: bootstrapMembers(cluster) };
+    this.#markers.write("learner");
     return { state: "existing", members: await join(cluster, { membership, ...waiting }) };
   }
 

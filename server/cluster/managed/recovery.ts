@@ -31,9 +31,9 @@ const POLL_MS = 100;
 /** Returns why this host must not be recovered, as a clause with advice, or undefined if it may be. */
 export async function recoveryObstacle(cluster: ManagedCluster): Promise<string | undefined> {
   if (!hasHistory(cluster)) return "this server has no data. Run this on a server that has";
-  if (new Markers(cluster).has("removed")) {
-    return "this server was removed from the cluster, so its data is outdated";
-  }
+  const markers = new Markers(cluster);
+  if (markers.has("removed")) return "this server was removed from the cluster, so its data is outdated";
+  if (markers.has("learner")) return "this server had not finished joining. Run this on a server that had";
   const [other] = await new Peers(cluster).withHistory();
   return other && `${other} is running with its data. If it cannot form a majority, stop it for good first`;
 }

@@ -266,6 +266,10 @@ Deno.test({
     for (const host of [second, third]) Deno.kill(host.memberPid, "SIGSTOP");
     first.daemon.kill("SIGTERM");
     await within("the daemon exits", first.daemon.status, LONG_MS);
+    markers.write("learner");
+    const refused = await runCommand("", ["cluster", "recover", "--accept-data-loss", ...flags]);
+    match(refused.errors, /had not finished joining/);
+    markers.remove("learner");
     markers.write("recovering", `${2 ** 50}`);
     const starting = first.start();
     const [hostname, port] = first.self.split(":") as [string, string];

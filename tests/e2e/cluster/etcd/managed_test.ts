@@ -7,6 +7,7 @@
 import { deepEqual, equal, notEqual, ok } from "node:assert/strict";
 import { type Client, connect, type Lock } from "../../../../client/mod.ts";
 import { mayBootstrap, Peers } from "../../../../server/cluster/managed/member.ts";
+import { Markers } from "../../../../server/cluster/managed/markers.ts";
 import { hasOpenssl, makeCertificates } from "../../../support/daemon/certificates.ts";
 import { runCommand } from "../../../support/daemon/command.ts";
 import { temporaryDirectory } from "../../../support/daemon/daemon.ts";
@@ -116,6 +117,7 @@ Deno.test({
     deepEqual(third!.states, ["existing"]);
     notEqual(await third!.memberId(second!), former, "the host rejoins with a new member id");
     await third!.logged("etcd.promoted");
+    equal(new Markers({ directory: `${third!.directory}/data` }).has("learner"), false);
     await holder.assertHeld(cluster.urls);
 
     await third!.crash();

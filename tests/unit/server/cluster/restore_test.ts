@@ -112,7 +112,8 @@ Deno.test("[I-21] a journal with conflicting locks is reported as damage, and re
 
   equal((await repairEtcd(etcd.calls(), KEYS, SYSTEM_CLOCK))?.kept, 1);
   await cluster.logged("store.recovery");
-  await rest.release(newer);
+  const { body: { held } } = await rest.request("GET /v1/who?name=payroll");
+  deepEqual(held.map(({ session }: { session: string }) => session), [newer.lock.split(".")[0]]);
 });
 
 Deno.test("[I-23] a takeover reads a large journal in small pages", async () => {

@@ -9,12 +9,14 @@ import { readConfig } from "../../../../server/config/config.ts";
 import { Archive } from "../../../../server/history/archive.ts";
 import { openHistory } from "../../../../server/history/open.ts";
 import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
+import { RecordFile } from "../../../../server/store/directory/local/files.ts";
+import { type LocalRecord, LocalReplay } from "../../../../server/store/directory/local/journal_time.ts";
 import { pathOf } from "../../../../server/store/directory/local/owner.ts";
 import { decodeValue, encodeValue, type Head, weightOf } from "../../../../server/store/etcd/keys.ts";
 import { repairEtcd } from "../../../../server/store/etcd/repair.ts";
 import { encodeLine } from "../../../../server/store/journal/codec.ts";
 import { Replay } from "../../../../server/store/journal/replay.ts";
-import { lastRecoveryOf, requestRecovery } from "../../../../server/store/recovery.ts";
+import { lastRecoveryOf, pauseMsFor, requestRecovery } from "../../../../server/store/recovery.ts";
 import type { RepairOptions } from "../../../../server/store/repair.ts";
 import { endPause } from "../../../support/daemon/backup.ts";
 import { startDaemon, startOnEtcd, temporaryDirectory } from "../../../support/daemon/daemon.ts";
@@ -229,7 +231,7 @@ for (const [what, lose] of Object.entries(LOSSES)) {
 Deno.test("[I-21] repair --rolled-back applies the recovery rule to an intact journal", async () => {
   using directory = new Directory();
   await directory.fill();
-  match(await directory.repair({ cause: "rollback" }), /has 3 locks .* after a rollback/);
+  match(await directory.repair({ cause: "rollback" }), /kept 3 of its locks reserved.* after a rollback/);
 
   await using daemon = await directory.start();
   match((await tryLock(daemon.rest, "new")).body.detail, /are paused/);
@@ -245,7 +247,7 @@ Deno.test("[I-2] tokens keep rising after the tokens file is deleted", async () 
   ok((await daemon.rest.acquire({ name: "new" })).token > token);
 });
 
-Deno.test("[P-154] after a repair, known leases are kept but not confirmed, and values are invalid", async () => {
+Deno.test("[P-154] after a repair, a known lease is reserved but never confirmed, and values are invalid", async () => {
   using directory = new Directory();
   const lease = { key: "worker-1-with-a-long-key", ttl: HOUR_MS };
   {
@@ -264,43 +266,58 @@ Deno.test("[P-154] after a repair, known leases are kept but not confirmed, and 
   await using daemon = await directory.start();
   await using peer = await connectRaw(daemon, "tcp");
   const second = { name: "second", key: lease.key };
-  equal(
-    (await peer.request({ id: 2, op: "lease", ...second, ttl: HOUR_MS })).error.code,
-    "STORE_UNAVAILABLE",
-  );
-  equal((await peer.request({ id: 3, op: "renewLease", ...second })).error.code, "STORE_UNAVAILABLE");
-  equal((await peer.request({ id: 4, op: "getLease", ...second })).error.code, "STORE_UNAVAILABLE");
+  equal((await peer.request({ id: 2, op: "getLease", ...second })).error.code, "NOT_HELD");
   equal((await daemon.rest.request("GET /readyz")).status, 200);
 
   await endPause(daemon.url);
-  equal((await tryLock(daemon.rest, "second")).status, 423);
-  equal((await peer.request({ id: 5, op: "renewLease", ...second })).ok, true);
-  deepEqual((await peer.request({ id: 6, op: "acquire", name: "value" })).value, {
-    text: "old",
-    valid: false,
-  });
+  equal((await peer.request({ id: 3, op: "renewLease", ...second })).error.code, "NOT_HELD");
+  const again = await peer.request({ id: 4, op: "lease", ...second, ttl: HOUR_MS, wait: 0 });
+  equal(again.error.code, "BUSY");
+  const { value } = await peer.request({ id: 5, op: "acquire", name: "value" });
+  deepEqual(value, { text: "old", valid: false });
+  const { token } = (await peer.request({ id: 6, op: "who", name: "second" })).held[0];
+  await peer.request({ id: 7, op: "break", name: "second", token, reason: "its holder has stopped" });
+  equal((await tryLock(daemon.rest, "second")).status, 201);
 });
 
-Deno.test("[P-154] during the pause a retry does not confirm a lease, and its release does not confirm a value", async () => {
+Deno.test("[P-154] a reserved lease confirms neither the token nor the value of its former holder", async () => {
   using directory = new Directory();
   const request = [{ name: "a", ttl: HOUR_MS }, { headers: { "idempotency-key": "call-1" } }] as const;
-  let path: string, key: string;
+  let token: number;
   {
     await using daemon = await directory.start();
-    const { lock, version, ...grant } = await daemon.rest.acquire(...request);
-    [path, key] = [`/v1/locks/${lock}`, grant.key];
-    equal(
-      (await daemon.rest.request(`PUT ${path}/value`, { key, body: { value: "old", version } })).status,
-      200,
-    );
+    const { lock, version, key, ...grant } = await daemon.rest.acquire(...request);
+    token = grant.token;
+    const body = { value: "old", version };
+    equal((await daemon.rest.request(`PUT /v1/locks/${lock}/value`, { key, body })).status, 200);
   }
   await directory.repair({ cause: "rollback" });
 
   await using daemon = await directory.start();
-  equal((await daemon.rest.request("POST /v1/locks", { body: request[0], ...request[1] })).status, 503);
-  equal((await daemon.rest.request(`DELETE ${path}`, { key })).status, 200);
+  await using client = await connect(daemon.url);
+  const retry = await daemon.rest.request("POST /v1/locks", { body: request[0], ...request[1] });
+  equal(retry.body.code, "BUSY");
+  const reserved = (await client.who("a")).held[0]!.token!;
+  ok(reserved > token);
   await endPause(daemon.url);
+  await client.break("a", { token: reserved, reason: "its holder has stopped" });
   deepEqual((await daemon.rest.acquire({ name: "a" })).value, { text: "old", valid: false });
+});
+
+Deno.test("[I-20] [P-154] a reserved lease survives a power failure", async () => {
+  using directory = new Directory();
+  await directory.fill();
+  await directory.repair({ cause: "rollback" });
+  using file = new RecordFile<LocalRecord>(directory.journal);
+  const replay = new LocalReplay();
+  for (const record of file.read()) replay.apply(record);
+
+  requestRecovery(replay.state, { cause: "power", pauseMs: 60_000 });
+  equal([...replay.state.requests()].length, 3);
+});
+
+Deno.test("[P-18] [P-154] the pause covers the validity of a session without a grace period", () => {
+  equal(pauseMsFor([{ graceMs: 0, validForMs: 120_000 }]), 120_000);
 });
 
 Deno.test("[P-154] a power failure during a recovery neither shortens nor weakens it", () => {
@@ -388,6 +405,21 @@ Deno.test("[I-1] after a forced quorum, a session loses a lock that it may have 
   await rejects(client.tryAcquire("a"), /after a forced etcd quorum/);
 });
 
+Deno.test("[I-1] [I-20] a recovery takes a lock from its session, and keeps its minimum hold", async () => {
+  await using cluster = new TestCluster();
+  const { url } = await cluster.start();
+  await using client = await connect(url);
+  const lock = await client.acquire("a", { mode: "PR", atLeast: HOUR_MS });
+  const [before] = (await client.who("a")).held;
+
+  await repairEtcd(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, { cause: "quorum" });
+  await eventually("the lock is lost", () => lock.signal.aborted);
+  await endPause(url);
+  equal(await client.tryAcquire("a"), null);
+  const [after] = (await client.who("a")).held;
+  ok(Math.abs(after!.expires! - before!.keptUntil!) < 5_000);
+});
+
 Deno.test("[I-20] a recovery restarts the TTL of a lease, and the next daemon keeps that", async () => {
   await using cluster = new TestCluster();
   const first = await cluster.start();
@@ -396,9 +428,11 @@ Deno.test("[I-20] a recovery restarts the TTL of a lease, and the next daemon ke
   const head = headOf(cluster);
   cluster.etcd.set(KEYS.head, encodeValue({ ...head, atMs: head.atMs + HOUR_MS / 2, loss: "rollback" }));
   await (await cluster.start()).daemon.stop();
+  const later = headOf(cluster);
+  cluster.etcd.set(KEYS.head, encodeValue({ ...later, atMs: later.atMs + HOUR_MS / 4 }));
 
   const { body: { held: [holder] } } = await (await cluster.start()).rest.request("GET /v1/who?name=a");
-  ok(holder.expires - Date.now() > 0.9 * HOUR_MS);
+  equal(Math.round((holder.expires - Date.now()) / 60_000), 45);
 });
 
 Deno.test("[P-142] a restore pauses grants, marks the values invalid, and leaves a gap in the history", async () => {
@@ -410,7 +444,7 @@ Deno.test("[P-142] a restore pauses grants, marks the values invalid, and leaves
   await using target = await startDaemon({ openHistory });
   await using client = await connect(target.url);
   const { recovery } = await client.administrator.restore(file, { tokensAbove: HIGH_TOKEN });
-  match(recovery.message, /pause for 90 s.* A missing lease/);
+  match(recovery.message, /pause for 90 s.* A missing lock/);
   equal(recovery.tokenFloor, HIGH_TOKEN);
   await rejects(client.tryAcquire("value"), /are paused/);
   ok((await client.history()).gaps.some(({ message }) => message === recovery.message));
