@@ -5,6 +5,7 @@
  * @module
  */
 import { existsSync } from "node:fs";
+import { constants } from "node:os";
 import { setTimeout as sleep } from "node:timers/promises";
 import { parseEnv } from "node:util";
 import { parseTokenFloor } from "../../client/cli/backup.ts";
@@ -14,7 +15,7 @@ import { QUERY_DEFAULTS, readServers, type Servers, withClientOf } from "../../c
 import type { Administrator } from "../../client/typescript/client.ts";
 import { LockError } from "../../client/typescript/errors.ts";
 import { hasHistory } from "../cluster/managed/etcd_process.ts";
-import { Markers } from "../cluster/managed/markers.ts";
+import { type Marker, Markers } from "../cluster/managed/markers.ts";
 import { Peers } from "../cluster/managed/member.ts";
 import { recoveryObstacle } from "../cluster/managed/recovery.ts";
 import { configOf, managedCluster, type ReadVariable } from "../config/config.ts";
@@ -32,8 +33,9 @@ const UNIT_FILES = ["/etc/distrilock/init.env", "/etc/distrilock/daemon.env"];
 const RECOVERY_RISKS = `This makes this server the only member of the cluster, and cannot be undone.
 
 - Changes that had not reached this server are lost: locks, leases, values and job records.
-- New grants pause until forgotten holders have timed out. The pause cannot cover a forgotten
-  lease, grace period or minimum hold that lasts longer, so such a lock can be granted twice.
+- New grants pause for 60 s or the longest known grace period, or until "distrilock resume-grants".
+  The pause cannot cover a forgotten lease, grace period or minimum hold that lasts longer, so such a
+  lock can be granted twice.
 - Every holder loses its lock. A known lease stays reserved for its TTL, unless you break it.
 - The other servers must stay off until their data is deleted. If a majority of them start
   where they cannot reach this server, they grant the same locks.
@@ -55,14 +57,14 @@ export async function runCluster(args: ParsedArgs, env: ReadVariable): Promise<n
 
 async function add(servers: Servers, server: string): Promise<number> {
   const member = await administer(servers, (administrator) => administrator.addServer(server));
+  printMessage(`Waiting for ${server} to catch up. To cancel, run "distrilock cluster remove ${server}".`);
   const votes = async () => {
     const { etcdMembers } = await administer(servers, (administrator) => administrator.health());
     return etcdMembers.some(({ name, role }) => name === member && role !== "learner" && role !== "down");
   };
   if (await waitUntil(votes)) return report(`Server ${server} is a voting member of the cluster.`);
   printMessage(
-    `Server ${server} was admitted, but has not caught up. Start it with an empty data directory and check ` +
-      `its log. To cancel, run "distrilock cluster remove ${server}".`,
+    `Server ${server} has not caught up. Start it with an empty data directory, and check its log.`,
   );
   return EXIT_CODES.unreachable;
 }
@@ -71,7 +73,10 @@ async function remove(servers: Servers, server: string): Promise<number> {
   if (await administer(servers, (administrator) => administrator.removeServer(server))) {
     return report(`The cluster no longer expects server ${server}.`);
   }
-  return decline(`Cannot remove ${server}: no server of that name is down. See "distrilock status".`);
+  return decline(
+    `Cannot remove ${server}: no server of that name is down. See "distrilock status". With managed etcd, ` +
+      "use the name of its etcd member.",
+  );
 }
 
 /** Sends an idempotent request, and repeats it for a while if the store is unavailable. */
@@ -93,11 +98,11 @@ async function bootstrap(cluster: ManagedCluster): Promise<number> {
   const [owner] = hasHistory(cluster) ? [hostName(cluster.self)] : await new Peers(cluster).withHistory();
   if (owner) return decline(`Cannot bootstrap a cluster: ${owner} already has data. Nothing was changed.`);
   const markers = new Markers(cluster);
+  printMessage(`Waiting for ${cluster.hosts.map(hostName).join(", ")}.`);
   // A daemon that has just been started may not have created its directory yet.
   if (await waitUntil(() => existsSync(cluster.directory))) {
-    markers.write("bootstrap");
+    using _request = request(markers, "bootstrap");
     if (await waitUntil(() => !markers.has("bootstrap"))) return report("The servers have formed a cluster.");
-    markers.remove("bootstrap");
   }
   throw new MemberError("Cannot bootstrap a cluster: all servers must be running. Check this server's log.");
 }
@@ -115,11 +120,10 @@ async function recover(cluster: ManagedCluster, args: ParsedArgs): Promise<numbe
   }
   const markers = new Markers(cluster);
   markers.remove("recovered");
-  markers.write("recover", `${tokensAbove ?? ""}`);
+  using _request = request(markers, "recover", `${tokensAbove ?? ""}`);
   printMessage("Waiting for this server to restart and recover. If nothing restarts it, start it yourself.");
   await flushMessages();
   await waitUntil(() => !markers.has("recover") && !markers.has("recovering"));
-  markers.remove("recover");
   const text = markers.read("recovered");
   if (text === undefined) {
     throw new MemberError("The cluster has not been recovered. Check this server's log.");
@@ -128,6 +132,25 @@ async function recover(cluster: ManagedCluster, args: ParsedArgs): Promise<numbe
     `${text.trimEnd()}\nThis server is now the only member. Next, run "distrilock cluster add".\n`,
   );
   return EXIT_CODES.ok;
+}
+
+/**
+ * Leaves a request for the daemon, and withdraws it on disposal or at a signal. A forgotten request would
+ * take effect at some later start.
+ */
+function request(markers: Markers, marker: Marker, text?: string): Disposable {
+  const stack = new DisposableStack();
+  for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"] as const) {
+    const exit = () => {
+      markers.remove(marker);
+      Deno.exit(128 + constants.signals[signal]);
+    };
+    Deno.addSignalListener(signal, exit);
+    stack.defer(() => Deno.removeSignalListener(signal, exit));
+  }
+  stack.defer(() => markers.remove(marker));
+  markers.write(marker, text);
+  return stack;
 }
 
 /** Returns this host's settings: from the options of `serve`, or else from the systemd unit's files. */

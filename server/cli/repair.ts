@@ -157,8 +157,8 @@ function salvage(directory: string, status: Status | undefined, options: RepairO
   const token = Math.max(readLimit(directory), last?.tokenLimit ?? 0);
   const repaired = requestRepair(state, { ...options, token, wallMs: SYSTEM_CLOCK.wallMs() });
   raiseLimit(directory, repaired.tokenFloor);
-  const copy = `${path}.damaged`;
-  ifExists(() => Deno.removeSync(copy));
+  let copy = `${path}.damaged`;
+  for (let number = 2; ifExists(() => Deno.statSync(copy)); number++) copy = `${path}.damaged.${number}`;
   // A link needs no disk space, and keeps the content because the file is replaced by a rename.
   Deno.linkSync(path, copy);
   const generation = Math.max(file.extent[0], status?.written[0] ?? 0) + 1;

@@ -14,8 +14,8 @@ import type { Sessions } from "./sessions.ts";
 export interface Roster {
   /** Admits a host as a learner, and resolves to the name of its member. */
   add(server: string): Promise<string>;
-  /** Removes a host's member, unless it is running. */
-  remove(server: string): Promise<"removed" | "running" | "unknown">;
+  /** Removes a host's member. Resolves to false if there is none, or if it is running. */
+  remove(server: string): Promise<boolean>;
 }
 
 export interface AdministrationOptions {
@@ -105,9 +105,7 @@ export class Administration {
   /** Stops expecting a server that is down, and removes its managed etcd member. */
   async removeServer(caller: Caller, server: string): Promise<{ readonly found: boolean }> {
     const { sessions, health, roster } = this.#options;
-    const member = await roster?.remove(server);
-    if (member === "running") return { found: false };
-    const found = member === "removed" || await health.forget(server);
+    const found = await (roster ? roster.remove(server) : health.forget(server));
     if (found) sessions.audit("cluster.remove", { ...auditFields(caller), server });
     return { found };
   }

@@ -4,8 +4,14 @@ image:
   repository: distrilock
   # Default: the chart's appVersion.
   tag: ""
+  # For example: sha256:…
+  digest: ""
+  pullPolicy: IfNotPresent
   # For example: [{ name: registry }]
   pullSecrets: []
+
+# Labels for all resources and pods.
+commonLabels: {}
 
 # 3 or 5 for high availability, or 1. With an external etcd, 2 and 4 work too.
 replicas: 3

@@ -51,7 +51,7 @@ export class Directory {
     if (!this.has(name) || this.read(name) !== text) this.#changes.set(name, text);
   }
 
-  /** Deletes a file after all changes have been saved. */
+  /** Deletes a file or folder after all changes have been saved. */
   remove(name: string): void {
     this.#removals.add(name);
   }
@@ -68,6 +68,6 @@ export class Directory {
       writeFileSync(`${path}.new`, text, { mode: 0o600 });
       renameSync(`${path}.new`, path);
     }
-    for (const name of this.#removals) rmSync(this.path(name), { force: true });
+    for (const name of this.#removals) rmSync(this.path(name), { force: true, recursive: true });
   }
 }

@@ -59,7 +59,7 @@ export async function init(args: ParsedArgs): Promise<number> {
     const previous = directory.has(TOPOLOGY_FILE) ? directory.parse(TOPOLOGY_FILE, parseTopology) : undefined;
     const topology = update(directory, previous, args);
     directory.save();
-    await printData(nextSteps(directory, previous, topology));
+    await printData(nextSteps(directory, previous, topology) + remainingSteps(args));
     return EXIT_CODES.ok;
   } catch (error) {
     if (!isSystemError(error)) throw error;
@@ -97,6 +97,10 @@ function update(directory: Directory, previous: Topology | undefined, args: Pars
     }
     if (topology.kubernetes) writeManifests(directory, topology);
     else writeBundle(directory, topology, server);
+  }
+  // The script of a retired server would keep access keys that are revoked later.
+  for (const server of topology.kubernetes ? [] : directory.list("servers")) {
+    if (!topology.servers.includes(server)) directory.remove(`servers/${server}`);
   }
   // Saved last, so that an interrupted change of the topology can be repeated.
   directory.write(TOPOLOGY_FILE, toJson(topology));
@@ -235,6 +239,18 @@ function nextSteps(directory: Directory, previous: Topology | undefined, topolog
   return `${[summary, ...paragraphs].join("\n\n")}\n`;
 }
 
+/** Says that a replacement is not complete, because the old credentials still work. */
+function remainingSteps(args: ParsedArgs): string {
+  const [step, clients] = [args.text("replace-ca"), args.text("new-key")];
+  const next = [
+    ...step === "trust" ? ["--replace-ca switch"] : [],
+    ...step === "switch" ? ["--replace-ca retire"] : [],
+    ...clients ? [`--revoke-old-keys ${clients}`] : [],
+  ].join(" ");
+  return next &&
+    `\nThe old credentials still work. Update every server and client, then run init with ${next}.\n`;
+}
+
 /** Commands by heading. */
 type Steps = Readonly<Record<string, readonly string[]>>;
 
@@ -250,6 +266,12 @@ function kubernetesSteps(
       `kubectl apply --server-side -f ${shellWord(directory.path(SECRETS_FILE))}`,
     ],
     "Deploy the chart with these values, which contain no secrets:": [shellWord(directory.path(VALUES_FILE))],
+    "Restart the pods:": previous && directory.isChanged("ca.pem")
+      ? [`kubectl -n ${namespace} rollout restart statefulset ${name}`]
+      : [],
+    "Admit the new pods, as the Kubernetes guide shows:": addedServers(previous, topology).map((server) =>
+      `distrilock cluster add ${server}`
+    ),
     "Once the pods are running, create the cluster:": !previous && isManaged(topology)
       ? [`kubectl -n ${namespace} exec ${name}-0 -- distrilock cluster bootstrap`]
       : [],
@@ -266,9 +288,7 @@ function hostSteps(
   const clients = clientNames(directory).filter((name) =>
     name !== ADMIN && name !== STATUS && directory.isChanged(clientFile(name))
   );
-  const added = topology.servers.filter((server) =>
-    previous && isManaged(topology) && !previous.servers.includes(server)
-  );
+  const added = addedServers(previous, topology);
   if (servers.length + clients.length + added.length === 0) return undefined;
   const install = (server: string) => `ssh root@${server} sh <${path(serverFile(server, "install.sh"))}`;
   const restarts = previous &&
@@ -294,6 +314,12 @@ function hostSteps(
       `https://${urlHost(topology.servers[0]!)}:13124/`,
     ],
   };
+}
+
+/** Returns the servers that `distrilock cluster add` has to admit. */
+function addedServers(previous: Topology | undefined, topology: Topology): string[] {
+  if (!previous || !isManaged(topology)) return [];
+  return topology.servers.filter((server) => !previous.servers.includes(server));
 }
 
 function shellWord(text: string): string {

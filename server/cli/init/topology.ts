@@ -43,9 +43,9 @@ export function updateTopology(previous: Topology | undefined, args: ParsedArgs)
   const etcd = urls === undefined ? previous?.etcd ?? [] : OPTIONS.etcd.form.parse(urls);
   if (!etcd) throw new UsageError(`Invalid --etcd: expected ${OPTIONS.etcd.form.expected}.`);
   if (etcd.length === 0 && servers.length % 2 === 0) {
-    const count = servers.length;
+    const [option, count] = [kubernetes ? "--replicas" : "--servers", servers.length];
     throw new UsageError(
-      `Invalid --servers: ${count} servers tolerate no more failures than ${count - 1}. Use 1, 3 or 5.`,
+      `Invalid ${option}: ${count} servers tolerate no more failures than ${count - 1}. Use 1, 3 or 5.`,
     );
   }
   const aliases = hostsOf(args, "aliases") ?? previous?.aliases ?? [];

@@ -506,6 +506,7 @@ const PEER_TIMEOUT_MS = 1_000;
 export interface PeerState {
   /** Whether the peer's cluster has ever had a quorum, and so may have written data. */
   readonly hasHistory: boolean;
+  readonly voterCount: number;
   /** Undefined if the peer has no cluster yet. */
   readonly clusterId: string | undefined;
   /** The peer URLs that the peer intends to bootstrap with. Undefined if it already has a cluster. */
@@ -579,6 +580,7 @@ function peerStateOf({ statusCode, headers }: IncomingMessage, body: string): Pe
   if (!Array.isArray(members)) return new Error("the response is not from etcd or distrilock");
   return {
     hasHistory: members.some(({ name, clientURLs }) => !name || clientURLs?.length > 0),
+    voterCount: members.filter(({ isLearner }) => !isLearner).length,
     clusterId: headers[CLUSTER_HEADER]?.toString(),
     bootstrapUrls: headers[BOOTSTRAP_HEADER]?.toString(),
     isBootstrapRequested: headers[REQUESTED_HEADER] === "true",

@@ -34,7 +34,10 @@ export async function recoveryObstacle(cluster: ManagedCluster): Promise<string 
   const markers = new Markers(cluster);
   if (markers.has("removed")) return "this server was removed from the cluster, so its data is outdated";
   if (markers.has("learner")) return "this server had not finished joining. Run this on a server that had";
-  const [other] = await new Peers(cluster).withHistory();
+  const peers = new Peers(cluster);
+  const own = await peers.query(cluster.self);
+  if (!(own instanceof Error) && own.voterCount === 1) return "this server is already its only voting member";
+  const [other] = await peers.withHistory();
   return other && `${other} is running with its data. If it cannot form a majority, stop it for good first`;
 }
 

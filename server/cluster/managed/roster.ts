@@ -30,16 +30,16 @@ export class EtcdRoster implements Roster {
     });
   }
 
-  async remove(server: string): Promise<"removed" | "running" | "unknown"> {
+  async remove(server: string): Promise<boolean> {
     const host = OPTIONS.etcdSelf.form.parse(server);
-    if (!host) return "unknown";
+    if (!host) return false;
     return await explainingFaults(`remove ${server}`, async () => {
       const member = await this.#find(host);
-      if (!member) return "unknown";
+      if (!member) return false;
       const state = await new Peers(this.#cluster).query(host);
-      if (!(state instanceof Error) && state.hasHistory) return "running";
+      if (!(state instanceof Error) && state.hasHistory) return false;
       await this.#membership.remove(member.id);
-      return "removed";
+      return true;
     });
   }
 

@@ -63,6 +63,7 @@ Deno.test("[I-21] a changed byte in a local journal is reported, and can be repa
   await after[Symbol.asyncDispose]();
   const rolledBack = await run(...argsOf(runbookBlock("The store was restored from a snapshot")));
   match(rolledBack.output, /after a rollback of the store/);
+  deepEqual(Buffer.from(Deno.readFileSync(`${file}.damaged`)), bytes, "the first copy is kept");
 });
 
 Deno.test("[I-21] a local journal with conflicting locks is reported, and repair keeps the newer lock", async () => {

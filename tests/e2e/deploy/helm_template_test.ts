@@ -55,6 +55,19 @@ Deno.test("the chart accepts pod labels, and a parent chart's condition", { igno
   equal(all.find(({ kind }) => kind === "StatefulSet").spec.template.metadata.labels.team, "platform");
 });
 
+Deno.test("the chart labels every resource but no selector, and pins an image", { ignore }, async () => {
+  const values = {
+    commonLabels: { team: "platform" },
+    image: { digest: "sha256:1" },
+    podSecurityContext: null,
+  };
+  const all = await resources({ preview: true, ...OPTIONAL, ...values });
+  for (const { kind, metadata } of all) equal(metadata.labels.team, "platform", kind);
+  const { selector, template } = all.find(({ kind }) => kind === "StatefulSet").spec;
+  equal(selector.matchLabels.team, undefined);
+  match(template.spec.containers[0].image, /^distrilock:[\d.]+@sha256:1$/);
+});
+
 Deno.test("the chart refuses malformed rules, which would keep pods from starting", { ignore }, async () => {
   for (const app of ["read:* write:a", "read:*, acquire:*", "acquire:a/*/b", "read,admin:a/*"]) {
     match((await template({ ...SUPPLIED, clients: { app } })).text, /clients.app/, app);

@@ -123,6 +123,8 @@ Deno.test("init keeps every key when it renews certificates and replaces a serve
   notEqual(after["servers/a/cert.pem"], before["servers/a/cert.pem"]);
   equal(after["clients/app.json"], before["clients/app.json"]!.replace("distrilocks://c", "distrilocks://d"));
   match(after["servers/d/install.sh"]!, /^DISTRILOCK_ETCD_MANAGED=a,b,d$/m);
+  equal(after["servers/c/install.sh"], undefined);
+  match(await init(path, "--new-key=app"), /still work.* --revoke-old-keys app/);
 });
 
 Deno.test("init replaces the CA only in order, and gives a returning server a new key", async () => {

@@ -94,6 +94,15 @@ Deno.test("one daemon for several hosts", { ignore }, async (test) => {
     equal(await pid(), before);
   });
 
+  await test.step("the runbook repairs a damaged journal", async () => {
+    await run(
+      `ssh root@lock1 'systemctl stop distrilock; sed -i 2d /var/lib/distrilock/.distrilock/journal'`,
+    );
+    match(await run("server=lock1", runbookBlock("The journal is damaged", 1)), /^Rewrote /);
+    await run("ssh root@lock1 systemctl start distrilock");
+    match(await run("ssh root@lock1 distrilock status"), /Grants resume in/);
+  });
+
   await test.step("secrets are private, and another installation cannot replace them", async () => {
     const files = () => run("ssh root@lock1 'ls -A /etc/distrilock; cat /etc/distrilock/*'");
     const before = await files();

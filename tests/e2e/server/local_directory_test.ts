@@ -1,5 +1,6 @@
 // Daemon processes that share a local directory. For lock files, see lock_files_test.ts.
 import { deepEqual, equal, match, notEqual, ok, rejects } from "node:assert/strict";
+import { Buffer } from "node:buffer";
 import { readdirSync } from "node:fs";
 import { dirname } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -116,11 +117,14 @@ Deno.test("[I-12] with default options, a lease that a power failure has erased 
 
   first.kill("SIGKILL");
   await first.status;
-  const records = linesBeforeLease.flatMap((line) => line.records as LocalRecord[]);
-  const ofEarlierBoot = records.map((record) =>
-    "bootId" in record ? { ...record, bootId: "earlier" } : record
-  );
-  Deno.writeFileSync(journal, encodeLine(ofEarlierBoot));
+  let bytes = Buffer.alloc(0);
+  for (const line of linesBeforeLease) {
+    const ofEarlierBoot = (line.records as LocalRecord[]).map((record) =>
+      "bootId" in record ? { ...record, bootId: crypto.randomUUID() } : record
+    );
+    bytes = Buffer.concat([bytes, encodeLine(ofEarlierBoot, bytes.length)]);
+  }
+  Deno.writeFileSync(journal, bytes);
   await using second = await startDaemonProcess({ directory: directory.path });
 
   await using contender = await connect(second.url);
@@ -275,7 +279,7 @@ Deno.test("a directory in the old format is refused with instructions, and left 
   Deno.mkdirSync(dirname(ledger));
   Deno.writeTextFileSync(ledger, "old tokens");
   Deno.writeTextFileSync(`${directory.path}/a.lck`, "old value");
-  const instructions = /an earlier version .* "distrilock backup FILE" .* "distrilock restore FILE"/;
+  const instructions = /an earlier version, .* "distrilock backup FILE" .* "distrilock restore FILE"/;
   const serve = ["serve", "--address=127.0.0.1:0", "--http-address=off"];
 
   for (const args of [serve, [...serve, ...NO_LOCK_FILES], ["repair"], ["repair", "--tokens-above=5"]]) {

@@ -4,9 +4,13 @@
 {{- $name | trunc 52 | trimSuffix "-" -}}
 {{- end -}}
 
-{{- define "distrilock.labels" -}}
+{{- define "distrilock.selector" -}}
 app.kubernetes.io/name: distrilock
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end -}}
+
+{{- define "distrilock.labels" -}}
+{{- merge (include "distrilock.selector" . | fromYaml) .Values.commonLabels | toYaml -}}
 {{- end -}}
 
 {{/* These must differ from the servers' labels, or the Services would select the backup pods. */}}
@@ -17,6 +21,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 
 {{- define "distrilock.image" -}}
 {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{- with .Values.image.digest }}@{{ . }}{{ end }}
 {{- end -}}
 
 {{/* The fields of a pod's spec that the servers and the backup job share. */}}
@@ -37,7 +42,7 @@ imagePullSecrets: {{ toJson . }}
 {{- end }}
 {{- /* The volumes need a group. OpenShift assigns one, and refuses any other. */}}
 {{- $group := ternary dict (dict "fsGroup" 13123) (.Capabilities.APIVersions.Has "security.openshift.io/v1") }}
-securityContext: {{ merge (deepCopy .Values.podSecurityContext) $group | toJson }}
+securityContext: {{ merge (deepCopy (.Values.podSecurityContext | default dict)) $group | toJson }}
 {{- end -}}
 
 {{- define "distrilock.store" -}}

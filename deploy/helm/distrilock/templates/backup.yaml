@@ -13,7 +13,7 @@ spec:
     spec:
       template:
         metadata:
-          labels: {{- merge (include "distrilock.backupLabels" . | fromYaml) .Values.podLabels | toYaml | nindent 12 }}
+          labels: {{- merge (include "distrilock.backupLabels" . | fromYaml) .Values.podLabels .Values.commonLabels | toYaml | nindent 12 }}
           annotations: {{ toJson .Values.podAnnotations }}
         spec:
           restartPolicy: OnFailure
@@ -21,6 +21,7 @@ spec:
           containers:
             - name: backup
               image: {{ include "distrilock.image" . }}
+              imagePullPolicy: {{ .Values.image.pullPolicy }}
               command:
                 - sh
                 - -ec

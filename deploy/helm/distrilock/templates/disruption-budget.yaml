@@ -8,5 +8,5 @@ metadata:
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {{- include "distrilock.labels" . | nindent 6 }}
+    matchLabels: {{- include "distrilock.selector" . | nindent 6 }}
 {{- end }}

@@ -7,14 +7,14 @@ metadata:
   labels: {{- include "distrilock.labels" . | nindent 4 }}
 spec:
   podSelector:
-    matchLabels: {{- include "distrilock.labels" . | nindent 6 }}
+    matchLabels: {{- include "distrilock.selector" . | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
     # etcd and forwarding.
     - ports: [{ port: 2379 }, { port: 2380 }, { port: 13125 }]
       from:
         - podSelector:
-            matchLabels: {{- include "distrilock.labels" . | nindent 14 }}
+            matchLabels: {{- include "distrilock.selector" . | nindent 14 }}
     - ports: [{ port: 13123 }, { port: 13124 }]
       {{- with .Values.networkPolicy.clients }}
       from:

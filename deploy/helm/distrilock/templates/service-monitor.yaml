@@ -9,7 +9,7 @@ spec:
   # The alert rules expect job="distrilock".
   jobLabel: app.kubernetes.io/name
   selector:
-    matchLabels: {{- include "distrilock.labels" . | nindent 6 }}
+    matchLabels: {{- include "distrilock.selector" . | nindent 6 }}
       app.kubernetes.io/component: pods
   endpoints:
     - port: http

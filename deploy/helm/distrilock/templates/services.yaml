@@ -6,7 +6,7 @@ metadata:
   namespace: {{ quote .Release.Namespace }}
   labels: {{- include "distrilock.labels" . | nindent 4 }}
 spec:
-  selector: {{- include "distrilock.labels" . | nindent 4 }}
+  selector: {{- include "distrilock.selector" . | nindent 4 }}
   ports:
     - { name: locks, port: 13123 }
     - { name: http, port: 13124 }
@@ -22,7 +22,7 @@ metadata:
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: {{- include "distrilock.labels" . | nindent 4 }}
+  selector: {{- include "distrilock.selector" . | nindent 4 }}
   ports:
     - { name: locks, port: 13123 }
     - { name: http, port: 13124 }

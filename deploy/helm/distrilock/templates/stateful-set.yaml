@@ -18,7 +18,7 @@ spec:
   # Before the next pod restarts, let etcd catch up and DNS caches learn this pod's new address.
   minReadySeconds: 30
   selector:
-    matchLabels: {{- include "distrilock.labels" . | nindent 6 }}
+    matchLabels: {{- include "distrilock.selector" . | nindent 6 }}
       # The selector is immutable, so no tool can roll out another store, whose pods would grant the same locks.
       distrilock/store: {{ $store }}
   template:
@@ -35,7 +35,7 @@ spec:
       {{- with .Values.topologySpreadConstraints }}
       topologySpreadConstraints:
         {{- range . }}
-        - {{ merge (deepCopy .) (dict "labelSelector" (.labelSelector | default (dict "matchLabels" (include "distrilock.labels" $ | fromYaml)))) | toJson }}
+        - {{ merge (deepCopy .) (dict "labelSelector" (.labelSelector | default (dict "matchLabels" (include "distrilock.selector" $ | fromYaml)))) | toJson }}
         {{- end }}
       {{- end }}
       {{- if .Values.antiAffinity.enabled }}
@@ -44,11 +44,12 @@ spec:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: {{ .Values.antiAffinity.topologyKey }}
               labelSelector:
-                matchLabels: {{- include "distrilock.labels" . | nindent 18 }}
+                matchLabels: {{- include "distrilock.selector" . | nindent 18 }}
       {{- end }}
       containers:
         - name: distrilock
           image: {{ include "distrilock.image" . }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
           args: {{ prepend .Values.extraArgs "serve" | toJson }}
           # Options are variables, so that "kubectl exec … distrilock doctor" sees them too.
           env:

@@ -435,6 +435,8 @@ Deno.test({
     // On a busy machine this check may be a latency warning.
     equal(whole.of("trial").length, 1);
     await cluster.members[0]!.kill();
+    // If that member was the leader, there is a second warning until the others have elected one.
+    await eventually("a leader is elected", async () => (await examine()).of("members").length === 1);
     const partial = await examine();
     deepEqual([partial.of("members"), partial.exitCode], [["warn"], 0]);
     await cluster.members[1]!.kill();

@@ -270,6 +270,13 @@ Deno.test({
     const refused = await runCommand("", ["cluster", "recover", "--accept-data-loss", ...flags]);
     match(refused.errors, /had not finished joining/);
     markers.remove("learner");
+    {
+      await using interrupted = startCommand("", ["cluster", "recover", "--accept-data-loss", ...flags]);
+      await eventually("the recovery is requested", () => markers.has("recover"), LONG_MS);
+      interrupted.kill("SIGINT");
+      await interrupted.status;
+      equal(markers.has("recover"), false, "Ctrl-C withdraws the request");
+    }
     markers.write("recovering", `${2 ** 50}`);
     const starting = first.start();
     const [hostname, port] = first.self.split(":") as [string, string];
@@ -283,6 +290,8 @@ Deno.test({
     await using client = await connect(first.url);
     deepEqual((await client.administrator.health()).etcdMembers.map(({ name }) => name), [first.self]);
     ok(markers.has("recovered"));
+    const repeated = await runCommand("", ["cluster", "recover", "--accept-data-loss", ...flags]);
+    match(repeated.errors, /already its only voting member/);
 
     for (const host of [second, third]) Deno.kill(host.memberPid, "SIGCONT");
     for (const { daemon } of [second, third]) {

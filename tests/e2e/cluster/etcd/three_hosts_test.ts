@@ -97,7 +97,10 @@ const FAULTS: Record<string, (host: LabHost, lab: ClusterLab) => Promise<void>> 
     const leader = etcdMembers.find(({ role }) => role === "leader")!;
     const stopped = lab.hosts.find(({ space }) => leader.name.startsWith(`${space.host}:`))!;
     await stopped.systemctl("stop");
-    const { code, errors } = await host.run("timeout 8 distrilock lock other -- true");
+    // The key on a server can only monitor.
+    const { code, errors } = await host.run(
+      `echo ${lab.client.accessKey} | timeout 8 distrilock lock other --access-key-file /dev/stdin -- true`,
+    );
     await stopped.systemctl("start");
     equal(code, 0, errors);
   },
