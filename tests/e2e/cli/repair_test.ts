@@ -96,7 +96,7 @@ Deno.test("[I-21] a local journal with conflicting locks is reported, and repair
 
   await using after = await startDaemonProcess({ directory: directory.path, flags: ["--no-lock-files"] });
   const { body: { held } } = await new RestPeer(after).request("GET /v1/who?name=a");
-  deepEqual(held.map(({ token }: { token: number }) => token), [newer.token]);
+  deepEqual(held.map(({ session }: { session: string }) => session), [newer.lock.split(".")[0]]);
   await endPause(after.url);
   ok((await new RestPeer(after).acquire({ name: "b" })).token > 2 ** 50);
 });
