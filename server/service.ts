@@ -36,7 +36,7 @@ import type { Config } from "./config/config.ts";
 import { isLoopback } from "./config/options.ts";
 import type { HistoryStorage } from "./history/entries.ts";
 import { LossLog } from "./history/loss_log.ts";
-import { HistoryQueries, type PeriodStart, type QueryStandbys } from "./history/queries.ts";
+import { HistoryQueries, type PeriodStart, type QueryStandbys, recordTerm } from "./history/queries.ts";
 import { HistoryRecorder } from "./history/recorder.ts";
 import { Jobs } from "./jobs/jobs.ts";
 import type { Effect } from "./lock/commands.ts";
@@ -500,7 +500,7 @@ export class Service {
     this.#state = { name: "finishing", finished };
     this.#batch(() => this.#sessions.drain.disconnect("connected"));
     // Nothing is confirmed after the handover, which may follow at once.
-    void this.#recorder?.flush();
+    this.#recorder?.finish();
     return finished;
   }
 
@@ -579,14 +579,18 @@ export class Service {
     const { store, queryStandbys } = this.#opened;
     const recording = this.#recording;
     recording.defer(store.table.observe(recording.use(new LossLog(log))));
-    if (!storage) return undefined;
+    const terms = queryStandbys ? store.map<PeriodStart>("terms") : new Map();
+    if (!storage) {
+      recordTerm(terms, { server: serverName, from: Math.round(clock.wallMs()) });
+      return undefined;
+    }
     const whenConfirmed = (deliver: () => void) =>
       this.#batch(() => this.gate.hold({ dueMs: Infinity, deliver, giveUp() {} }));
-    const common = { storage, clock, serverName };
-    const recorder = this.#recorder = new HistoryRecorder({ ...common, whenConfirmed });
+    const common = { storage, clock };
+    const recorder = this.#recorder = new HistoryRecorder({ ...common, serverName, whenConfirmed });
     recording.defer(() => recorder.close());
     recording.defer(store.table.observe(recorder));
-    const terms = queryStandbys ? store.map<PeriodStart>("terms") : new Map();
+    recordTerm(terms, { server: serverName, from: recorder.sinceWallMs });
     return new HistoryQueries({ ...common, recorder, queryStandbys, terms, ageMsMax: config.historyAge });
   }
 

@@ -482,7 +482,11 @@ A TIME is a duration before now (2h), a local time (03:00 or "2027-01-31 03:00:1
       { name: "at", value: "TIME", help: "Show only who was holding or waiting at this time" },
       { name: "token", value: "N", help: "Show only the holder of this fencing token" },
       { name: "client", value: "TEXT", help: "Show only clients whose name@host contains this text" },
-      { name: "notable", help: "Show only losses, failed waits, and requests that took a second or longer" },
+      {
+        name: "notable",
+        help: "Show losses and failed jobs, then failed waits and requests that took a second or longer",
+      },
+      { name: "overview", help: "Count holds, waits and losses over time (default range: 24 hours)" },
       { name: "limit", value: "N", help: "Show the latest N entries (default 50)" },
       ...QUERY_OPTIONS,
     ],

@@ -11,7 +11,7 @@ import { LIST_NAMES_MAX } from "../protocol/limits.ts";
 import type { HistoryCoverage, HistoryEntry, HistoryPage, NameRanking } from "../protocol/messages.ts";
 import { clientText } from "../protocol/text.ts";
 import { type ParsedArgs, UsageError } from "./command.ts";
-import { age, printMessage, printResult, table, type TableOptions } from "./output.ts";
+import { age, durationText, printMessage, printResult, table, type TableOptions } from "./output.ts";
 import { withClient } from "./session.ts";
 
 const HISTORY_LIMIT = 50;
@@ -23,9 +23,11 @@ const DATE_AND_TIME = /^(\d{4}-\d\d-\d\d)(?:[T ](\d\d:\d\d(?::\d\d(?:\.\d+)?)?) 
 const HEADINGS = [
   "REQUESTED",
   "NAME",
+  "KIND",
   "MODE",
   "TOKEN",
   "CLIENT",
+  "CREATED BY",
   "WAITED",
   "BEHIND",
   "HELD",
@@ -41,6 +43,7 @@ export async function history(args: ParsedArgs): Promise<void> {
   const [name] = args.operands;
   const filters = { token: args.integer("token"), client: args.text("client"), notable: args.has("notable") };
   const limit = args.integer("limit", LIST_NAMES_MAX) ?? HISTORY_LIMIT;
+  if (args.has("overview")) return await overview(args);
   await withClient(args, async (client) => {
     const page = await client.history({ name, ...filters, ...readRange(args, serverTime(client)), limit });
     const result = args.text("output") === "jsonl" ? page.entries : page;
@@ -52,10 +55,33 @@ export async function history(args: ParsedArgs): Promise<void> {
     if (filters.token !== undefined) printTokenHint(page.entries);
     if (page.more) {
       printMessage(
-        `Showing the latest ${page.entries.length} entries. For others, use --notable, --until or --limit.`,
+        `Showing ${page.entries.length} entries. For others, use --overview, --notable, --until or --limit.`,
       );
     }
     printGaps(page, serverTime(client));
+  });
+}
+
+/** Counts holds, waits and losses over time. Quiet intervals are left out. */
+async function overview(args: ParsedArgs): Promise<void> {
+  const unused = ["token", "client", "notable", "at"].find((option) => args.has(option));
+  if (unused) throw new UsageError(`Cannot combine --overview with --${unused}.`);
+  const [[name], limit] = [args.operands, args.integer("limit", LIST_NAMES_MAX) ?? HISTORY_LIMIT];
+  await withClient(args, async (client) => {
+    const nowMs = serverTime(client);
+    const page = await client.overview({ name, ...readRange(args, nowMs), limit });
+    const rows = page.buckets.filter(({ holds, waits, losses }) => holds + waits + losses > 0).map((
+      bucket,
+    ) => ({
+      FROM: timeText(bucket.from, nowMs),
+      HOLDS: String(bucket.holds),
+      WAITS: String(bucket.waits),
+      LOSSES: String(bucket.losses),
+    }));
+    const result = args.text("output") === "jsonl" ? page.buckets : page;
+    await printResult(args, result, (options) => table(["FROM", "HOLDS", "WAITS", "LOSSES"], rows, options));
+    printMessage(`Each row covers ${durationText(page.step)}. To zoom in, use --since and --until.`);
+    printGaps(page, nowMs);
   });
 }
 
@@ -159,6 +185,7 @@ function historyTable(page: HistoryPage, name: string | undefined, options: Tabl
   if (entries.length === 0) return "";
   const hasOtherNames = entries.some((entry) => entry.name !== name);
   const hasOtherModes = entries.some(({ mode, slot, tree }) => mode !== "EX" || tree || slot !== undefined);
+  const hasKinds = entries.some(({ kind }) => kind);
   const timeOf = (ms: number) => timeText(ms, options.nowMs, options.isWide);
   const rows = entries.map((entry): Row => {
     const { requested, ended, waited, held, behind, slot } = entry;
@@ -166,9 +193,11 @@ function historyTable(page: HistoryPage, name: string | undefined, options: Tabl
     return {
       time: requested,
       NAME: hasOtherNames ? entry.name : "",
+      KIND: hasKinds ? entry.kind ?? "lock" : "",
       MODE: hasOtherModes || options.isWide ? mode : "",
       TOKEN: entry.token?.toString(),
       CLIENT: clientText(entry.client, entry.session),
+      "CREATED BY": entry.creator && clientText(entry.creator),
       WAITED: waited > 0 ? elapsedText(waited) : "",
       BEHIND: behind &&
         clientText(behind.client, behind.session) + (behind.name === entry.name ? "" : ` on ${behind.name}`),
@@ -194,12 +223,13 @@ function serverRows({ periods }: HistoryCoverage): Row[] {
     const { server, to, state } = periods[index]!;
     const start = { time: next.from, CLIENT: `(server ${next.server})`, OUTCOME: "started serving" };
     if (state === "unknown") return [start];
-    const OUTCOME = state === "crashed" ? "last seen before a crash" : "stopped serving";
+    const OUTCOME = state === "crashed" ? "last seen before it failed" : "stopped serving";
     return [{ time: to, CLIENT: `(server ${server})`, OUTCOME }, start];
   });
 }
 
-function outcomeText({ outcome, by, why, kept }: HistoryEntry): string {
+function outcomeText({ outcome, by, why, kept, kind }: HistoryEntry): string {
+  if (kind === "leader" && outcome === "waiting") return "standby";
   return [
     kept ? "minimum hold, " : "",
     HISTORY_OUTCOMES[outcome] ?? outcome,
@@ -211,6 +241,7 @@ function outcomeText({ outcome, by, why, kept }: HistoryEntry): string {
 function topTable(names: readonly NameRanking[], options: TableOptions): string {
   const rows = names.map((row) => ({
     NAME: row.name,
+    KIND: row.kind,
     WAITED: elapsedText(row.waited),
     "LONGEST WAIT": elapsedText(row.longestWait),
     GRANTS: String(row.grants),
@@ -220,6 +251,7 @@ function topTable(names: readonly NameRanking[], options: TableOptions): string 
   }));
   const headings = [
     "NAME",
+    "KIND",
     "WAITED",
     "LONGEST WAIT",
     "GRANTS",

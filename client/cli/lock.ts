@@ -417,7 +417,7 @@ export async function acquireWith<T>(
 }
 
 /** Returns the plan's request. An option of the protocol that is missing here is a type error. */
-function lockParamsOf(plan: LockPlan): Required<Pick<LockParams, LockField>> {
+function lockParamsOf(plan: LockPlan): Required<Pick<LockParams, Exclude<LockField, "kind">>> {
   const { mode, tree, any, slots, take, wait, reason, labels, priority, supersede } = plan;
   const { ttlMs: ttl, maxHoldMs: maxHold, atLeastMs: atLeast } = plan.times;
   const choice = { mode, tree, any, slots, take };

@@ -50,7 +50,7 @@ export async function once(args: ParsedArgs): Promise<number> {
       const call = { params, invokedMs, wait: plan.wait, signal };
       const lock = await acquireInPeriod(client.jobClient, call, (wait) => {
         return acquireWith(client, { ...plan, wait }, { servers, signal }, (lockParams) => {
-          return requestLock(client, plan.names, lockParams, signal);
+          return requestLock(client, plan.names, { ...lockParams, kind: "job" }, signal);
         });
       });
       if ("run" in lock) return reportSkip(plan, lock);

@@ -139,6 +139,7 @@ export function resultText(
 
 const PARTY_HEADINGS = [
   "NAME",
+  "KIND",
   "STATE",
   "MODE",
   "SLOT",
@@ -147,6 +148,8 @@ const PARTY_HEADINGS = [
   "ENDS",
   "KEPT",
   "CLIENT",
+  "LAST USED",
+  "CREATED BY",
   "OWNER",
   "LABELS",
   "REASON",
@@ -160,16 +163,20 @@ type PartyRow = { readonly [H in typeof PARTY_HEADINGS[number]]?: string | undef
  */
 export function partyTable(states: readonly (NameState | NameReport)[], options: TableOptions): string {
   const { nowMs, isWide } = options;
+  const hasKinds = states.some(({ held, waiting }) => [...held, ...waiting].some(({ kind }) => kind));
   const partyRow = (NAME: string, STATE: string, party: Party): PartyRow => ({
     NAME,
-    STATE,
+    KIND: hasKinds ? party.kind ?? "lock" : "",
+    STATE: stateText(party, STATE),
     MODE: party.convertingTo === undefined ? party.mode : `${party.mode}→${party.convertingTo}`,
     SLOT: party.slot?.toString(),
     FOR: age(nowMs - party.since),
     TOKEN: isWide || states.length === 1 ? party.token?.toString() : "",
-    ENDS: isWide || party.detachedUntil !== undefined ? endText(party, nowMs) : "",
+    ENDS: isWide || (party.detachedUntil ?? party.usedAt) !== undefined ? endText(party, nowMs) : "",
     KEPT: isKept(party, nowMs) ? `for ${age(party.keptUntil - nowMs)}` : "",
     CLIENT: clientText(party.client, party.session),
+    "LAST USED": party.usedAt === undefined ? "" : `${age(nowMs - party.usedAt)} ago`,
+    "CREATED BY": party.creator && (isWide || states.length === 1) ? clientText(party.creator) : "",
     REASON: party.reason,
     ...(isWide && {
       OWNER: party.owner,
@@ -193,6 +200,12 @@ export function partyTable(states: readonly (NameState | NameReport)[], options:
     ];
   });
   return table(PARTY_HEADINGS, rows, options);
+}
+
+/** Says what a job's or a leader's request is doing, or else returns `state`. */
+function stateText({ kind, token }: Party, state: string): string {
+  if (kind === "leader") return token === undefined ? "standby" : "leading";
+  return kind === "job" && token !== undefined ? "running" : state;
 }
 
 /** Formats a table with headings, omitting empty columns. */
@@ -260,7 +273,7 @@ export function explanationText(names: readonly ExplainedName[], nowMs: number):
       path === name && !subtree ? mode : `${mode} on ${path}`;
     const heldRow = (party: Party, ...more: (string | undefined)[]) => {
       return [
-        "held",
+        stateText(party, "held"),
         modeText(party),
         ownerText(party),
         joined(holdText(party, nowMs), ...more, party.reason),
@@ -275,7 +288,7 @@ export function explanationText(names: readonly ExplainedName[], nowMs: number):
       ...(external === null ? [] : [["held", external, "another process"]]),
       ...waiting.map((party) => {
         const isExternal = party.blockedBy.length === 0 && external !== null;
-        const wait = `for ${age(nowMs - party.since)}`;
+        const wait = `${party.kind === "leader" ? "standby " : ""}for ${age(nowMs - party.since)}`;
         const blockers = isExternal ? " ← another process" : refsText(party.blockedBy);
         const text = joined(wait + blockers, party.reason);
         return [ordinal(party.position), modeText(party), ownerText(party), text];
@@ -353,7 +366,9 @@ function moreRow(count: number): string[][] {
 }
 
 function holdText(party: Party, nowMs: number): string {
-  const parts = [`since ${age(nowMs - party.since)}`];
+  const parts = [`${party.kind ? `${party.kind} ` : ""}since ${age(nowMs - party.since)}`];
+  if (party.usedAt !== undefined) parts.push(`last used ${age(nowMs - party.usedAt)} ago`);
+  if (party.creator) parts.push(`created by ${clientText(party.creator)}`);
   if (party.token !== undefined) parts.push(`token ${party.token}`);
   if (party.slot !== undefined) parts.push(`slot ${party.slot}`);
   if (party.detachedUntil !== undefined) parts.push(`ends ${endText(party, nowMs)}`);

@@ -63,7 +63,7 @@ func (c *Client) electionOptions(opts []Option) (*options, error) {
 	if o.wait != nil || o.TTL != 0 || o.Mode != "" || o.Slots != nil {
 		return nil, newError(codeBadRequest, "WithWait, WithTTL, WithMode and WithSlots do not apply to Lead")
 	}
-	o.isCampaign = true
+	o.isCampaign, o.Kind = true, "leader"
 	o.renewEvery = failover / renewalsPerFailover
 	o.TTL = toMillis(failover - o.renewEvery)
 	if o.grace > 0 { // Leadership outlasts an outage only as long as its session does.

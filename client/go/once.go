@@ -75,6 +75,7 @@ func (c *Client) Once(
 		invoked:  time.Now(),
 	}
 	o := c.options(opts)
+	o.Kind = "job"
 	waitsForPeriod := o.wait == nil && !job.Force
 	if waitsForPeriod { // Callers must not pile up behind a slow run [P-120].
 		period, err := c.query(ctx, request{Op: "jobPeriod", jobFields: fields})

@@ -65,6 +65,7 @@ type lockFields struct {
 	MaxHold  millis            `json:"maxHold,omitempty"`
 	AtLeast  millis            `json:"atLeast,omitempty"`
 	Priority int               `json:"priority,omitempty"`
+	Kind     string            `json:"kind,omitempty"`
 }
 
 type leaseFields struct {

@@ -220,7 +220,7 @@ function readAcquire(reader: Reader, fields: Draft): Required<Omit<Checked<"acqu
   }
   const read = readFields(reader, fields) as unknown as Checked<"acquire">;
   const { id, op, name, tree, any, slots, take, wait, owner, reason, labels } = read;
-  const { ttl, maxHold, atLeast, priority, supersede } = read;
+  const { ttl, maxHold, atLeast, priority, supersede, kind } = read;
   const { names = [name ?? readName(name, "name")], mode = OPERATIONS.acquire.defaults.mode } = read;
   checkMinimumHold(read);
   const isPlain = names.length === 1 && mode === "EX" && !tree;
@@ -248,6 +248,7 @@ function readAcquire(reader: Reader, fields: Draft): Required<Omit<Checked<"acqu
     atLeast,
     priority,
     supersede,
+    kind,
   };
 }
 
@@ -341,6 +342,10 @@ const VALIDATORS = {
   minimumHold: integer(0, LIFE_MS_MAX, " (milliseconds)"),
   period: integer(LIFE_MS_MIN, LIFE_MS_MAX, " (milliseconds)"),
   priority: integer(-PRIORITY_MAX, PRIORITY_MAX),
+  declaredKind(value, field) {
+    if (value === "job" || value === "leader") return value;
+    throw new FieldFault(field, `expected job or leader, got ${formatValue(value)}`);
+  },
   owner(value, field) {
     if (value === "") throw new FieldFault(field, "must not be empty");
     return readWord(value, field);

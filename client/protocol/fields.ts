@@ -34,6 +34,8 @@ export interface Values extends Records, Record<NumberType, number>, Record<Stri
   etcdRole: EtcdMemberHealth["role"];
   skipReason: JobSkipReason;
   historyOutcome: HistoryOutcome;
+  kind: LockKind;
+  declaredKind: Exclude<LockKind, "lease">;
   periodState: ServerPeriod["state"];
 }
 type NumberType =
@@ -85,6 +87,7 @@ export interface Records {
   historyGap: HistoryGap;
   serverPeriod: ServerPeriod;
   nameRanking: NameRanking;
+  historyBucket: HistoryBucket;
   heldLock: HeldLock;
   lostLock: LostLock;
   partyRef: PartyRef;
@@ -111,6 +114,12 @@ export type CancelledState = "waiting" | "held" | "watching" | "ended";
 /** The lock event types that a watch reports. */
 export type EventName = "waiting" | "granted" | "converted" | "released" | "lost" | "broken" | "gave-up";
 
+/**
+ * What a lock is used as, unless it is an ordinary lock. A waiter of the kind `leader` is a standby, and one
+ * of the kind `job` waits for another client's run. Neither counts as contention.
+ */
+export type LockKind = "lease" | "job" | "leader";
+
 /** Arbitrary key-value metadata attached to a lock. */
 export type Labels = Readonly<Record<string, string>>;
 
@@ -134,7 +143,13 @@ export interface Party {
   readonly since: number;
   /** The fencing token. Absent for waiters. */
   readonly token?: number;
+  readonly kind?: LockKind;
+  /** For a lease, the client that has used it last. */
   readonly client?: ClientProfile;
+  /** For a held lease, when it was last acquired, renewed, fetched or changed. */
+  readonly usedAt?: number;
+  /** For a lease that has passed to another client, the client that has created it. */
+  readonly creator?: ClientProfile;
   readonly owner?: string;
   readonly reason?: string;
   readonly labels?: Labels;
@@ -222,8 +237,7 @@ export interface ValueBlock {
   readonly text: string;
   /**
    * False if its last writer died before it released the lock, or the store has lost data since:
-   * check the guarded data before you trust the
-   * value.
+   * check the guarded data before you trust the value.
    */
   readonly valid: boolean;
 }
@@ -311,14 +325,17 @@ export interface HistoryEntry extends PartyRef {
   /** The fencing token. Like `granted` and `held`, it is absent if the lock was not granted. */
   readonly token?: number | undefined;
   readonly slot?: number | undefined;
+  readonly kind?: LockKind | undefined;
+  /** This and `creator` are as in a {@link Party}. */
   readonly client?: ClientProfile | undefined;
+  readonly creator?: ClientProfile | undefined;
   readonly reason?: string | undefined;
   readonly labels?: Labels | undefined;
   readonly requested: number;
   readonly granted?: number | undefined;
   /** When the request was last restored after a restart or failover. */
   readonly restored?: number | undefined;
-  /** Absent while the lock is held or awaited. */
+  /** Absent while the lock is held or awaited. With the outcome `unknown`, the earliest possible time. */
   readonly ended?: number | undefined;
   readonly waited: number;
   readonly held?: number | undefined;
@@ -357,7 +374,7 @@ export interface ServerPeriod {
   readonly from: number;
   /** After a crash, the last time at which the server is known to have run. */
   readonly to: number;
-  /** `unknown` means that the server's history is unavailable. */
+  /** `crashed` includes a server that was replaced. `unknown` means that its history is unavailable. */
   readonly state: "running" | "stopped" | "crashed" | "unknown";
 }
 
@@ -377,7 +394,9 @@ export interface HistoryPage extends HistoryCoverage {
 /** The totals of a name, or of a group such as `order/*`. Durations are milliseconds. */
 export interface NameRanking {
   readonly name: string;
-  /** The sum of all waits. */
+  /** Set if all its requests were of this kind. */
+  readonly kind?: LockKind | undefined;
+  /** The sum of all waits, except those of standbys and jobs. */
   readonly waited: number;
   readonly longestWait: number;
   readonly grants: number;
@@ -393,6 +412,22 @@ export interface TopPage extends HistoryCoverage {
   readonly names: readonly NameRanking[];
   /** Whether there are further names. */
   readonly more: boolean;
+}
+
+/** The totals of one interval, which starts at the Unix time `from`, in milliseconds. */
+export interface HistoryBucket {
+  readonly from: number;
+  /** The requests of this interval that were granted, and those that had to wait. */
+  readonly holds: number;
+  readonly waits: number;
+  /** The locks that were lost in this interval. */
+  readonly losses: number;
+}
+
+/** The history's totals over time, in consecutive intervals of `step` milliseconds. */
+export interface HistoryOverview extends HistoryCoverage {
+  readonly step: number;
+  readonly buckets: readonly HistoryBucket[];
 }
 
 /** One name of a lock, with its fencing token. */

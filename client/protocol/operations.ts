@@ -78,6 +78,8 @@ const LOCK_FIELDS = {
   priority: "priority?",
   /** Cancels the subject's earlier waiters for the same names that also set this flag. */
   supersede: "flag?",
+  /** Tells the tools that this is the lock of a job or of a leader. It changes nothing else. */
+  kind: "declaredKind?",
 } as const satisfies FieldSchema;
 
 /** The fields that select a lease. */
@@ -148,7 +150,6 @@ const HISTORY_FIELDS = {
 } as const satisfies FieldSchema;
 
 const HISTORY_COVERAGE = {
-  more: "flag",
   periods: "serverPeriod[]",
   gaps: "historyGap[]",
 } as const satisfies FieldSchema;
@@ -438,19 +439,26 @@ export const OPERATIONS = {
       client: "text?",
       /** Only requests that were granted. */
       granted: "flag?",
-      /** Only losses, failed waits, and requests that took a second or longer. */
+      /** Only losses and failed jobs, then failed waits and requests that took a second or longer. */
       notable: "flag?",
     },
     defaults: { name: "*", limit: LIST_NAMES_DEFAULT },
     permission: "read",
-    response: { entries: "historyEntry[]", ...HISTORY_COVERAGE },
+    response: { entries: "historyEntry[]", more: "flag", ...HISTORY_COVERAGE },
   },
   /** Ranks names by the time spent waiting for them. They are grouped if `name` is `*`. */
   top: {
     fields: HISTORY_FIELDS,
     defaults: { name: "*", limit: LIST_NAMES_DEFAULT },
     permission: "read",
-    response: { names: "nameRanking[]", ...HISTORY_COVERAGE },
+    response: { names: "nameRanking[]", more: "flag", ...HISTORY_COVERAGE },
+  },
+  /** Counts holds, waits and losses in at most `limit` intervals. The default range is the last 24 hours. */
+  overview: {
+    fields: HISTORY_FIELDS,
+    defaults: { name: "*", limit: LIST_NAMES_DEFAULT },
+    permission: "read",
+    response: { step: "ms", buckets: "historyBucket[]", ...HISTORY_COVERAGE },
   },
   /** Subscribes to lock events for a name prefix, until the request is cancelled. */
   watch: {
@@ -583,7 +591,10 @@ const PARTY: { readonly [F in keyof Party]-?: FieldType } = {
   mode: "mode",
   since: "time",
   token: "token?",
+  kind: "kind?",
   client: "profile?",
+  usedAt: "time?",
+  creator: "profile?",
   owner: "text?",
   reason: "text?",
   labels: "labels?",
@@ -638,7 +649,9 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     slot: "count?",
     session: "text",
     request: "id",
+    kind: "kind?",
     client: "profile?",
+    creator: "profile?",
     reason: "text?",
     labels: "labels?",
     requested: "time",
@@ -657,8 +670,10 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
   historyBlocker: { name: "text", session: "text", client: "profile?", token: "token?" },
   historyGap: { from: "time", to: "time", message: "text" },
   serverPeriod: { server: "text", from: "time", to: "time", state: "periodState" },
+  historyBucket: { from: "time", holds: "count", waits: "count", losses: "count" },
   nameRanking: {
     name: "text",
+    kind: "kind?",
     waited: "ms",
     longestWait: "ms",
     grants: "count",

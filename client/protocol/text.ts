@@ -54,6 +54,11 @@ export function isAccessKeyText(text: string): boolean {
   return text.length <= ACCESS_KEY_BYTES_MAX && /^[!-~]+$/.test(text);
 }
 
+/** Whether two profiles describe the same client. */
+export function isSameClient(one: ClientProfile = {}, other: ClientProfile = {}): boolean {
+  return one.name === other.name && one.host === other.host && one.pid === other.pid;
+}
+
 /**
  * Formats a client for display. Uses `unnamed` if the client has neither a name nor a process id.
  *

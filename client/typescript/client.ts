@@ -60,6 +60,7 @@ import type {
   ExplainedName,
   Guarantee,
   Health,
+  HistoryOverview,
   HistoryPage,
   Job,
   JobRun,
@@ -144,7 +145,7 @@ export interface BreakOptions {
   readonly reason: string;
 }
 
-/** Options of {@link Client.top}. */
+/** Options of {@link Client.top} and {@link Client.overview}. */
 export interface TopOptions {
   /** A name, in which `*` matches any text. Default: all names. */
   readonly name?: string | undefined;
@@ -510,7 +511,7 @@ export class Requester {
     checkCallbacks({ onYield: lockParams.onYield, onExpiring: lockParams.onExpiring }, undefined);
     const params = { schedule, every, tz, attempts, startNext, force };
     const call = { params, invokedMs: STEADY_CLOCK.now(), wait: lockParams.wait, signal: lockParams.signal };
-    const acquire = (wait: number | undefined) => this.acquire(name, { ...lockParams, wait });
+    const acquire = (wait: number | undefined) => this.acquire(name, { ...lockParams, wait, kind: "job" });
     const lock = await acquireInPeriod(this.jobClient, call, acquire);
     if ("run" in lock) return skippedResult(lock);
     const start = await startJob(lock, params, call.invokedMs);
@@ -848,6 +849,16 @@ export class Client extends Requester implements AsyncDisposable {
   async top(options: TopOptions = {}): Promise<TopPage> {
     const { names, more, periods, gaps } = await this.#failover.request("top", { ...options });
     return { names, more, periods, gaps };
+  }
+
+  /**
+   * Counts holds, waits and losses in at most `limit` intervals, by default over the last 24 hours.
+   *
+   * @throws the same errors as {@link history}.
+   */
+  async overview(options: TopOptions = {}): Promise<HistoryOverview> {
+    const { step, buckets, periods, gaps } = await this.#failover.request("overview", { ...options });
+    return { step, buckets, periods, gaps };
   }
 
   /**

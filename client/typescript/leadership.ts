@@ -138,6 +138,7 @@ export async function lead(
     for (;;) {
       const lock = await campaign(client, name, {
         ...options,
+        kind: "leader",
         reason,
         ttl,
         renewEveryMs,

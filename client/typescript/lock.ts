@@ -119,6 +119,8 @@ export interface AcquireOptions extends LockListeners {
    * an outage, it fails with a `ConnectionError`, because queuing again could cancel a newer request.
    */
   readonly supersede?: boolean | undefined;
+  /** Shows the lock as that of a job or a leader in the tools. `once` and `lead` set it. */
+  readonly kind?: "job" | "leader" | undefined;
   /** Cancels the wait. Has no effect once the lock is granted. */
   readonly signal?: AbortSignal | undefined;
   /** @internal Renews more often than after a third of `ttl`, so that the lock outlasts a longer outage. */

@@ -32,7 +32,7 @@ type RequestOf<O> = Extract<CheckedRequest, { readonly op: O }>;
 /** The requests that have their response as a result, and so need no session. */
 export type Call =
   | JobRequest
-  | RequestOf<"history" | "top" | "backup" | "restore">
+  | RequestOf<"history" | "top" | "overview" | "backup" | "restore">
   | RequestOf<"sessions" | "kick" | "status" | "health" | "drain">
   | RequestOf<"addServer" | "removeServer" | "resumeGrants">;
 
@@ -160,6 +160,11 @@ export class Dispatcher {
     return { code: "LIMIT", message };
   }
 
+  #noteUse({ locks, sender }: Session, lock: number, now: number): void {
+    const lease = locks.isConnectionless ? locks.held(lock) : undefined;
+    if (lease) this.#table.noteUse(lease, sender, now);
+  }
+
   /** Executes an authorized request of a session. */
   #route(caller: Session, command: Exclude<Command, { readonly op: "acquire" }>): void {
     const { store, watches, clock } = this.#options.sessions;
@@ -172,6 +177,7 @@ export class Dispatcher {
         return table.release({ session, request, lock: command.lock }, now);
       case "convert": {
         const { lock, mode, wait: waitMs = Infinity } = command;
+        this.#noteUse(caller, lock, now);
         return this.#convert(caller, { session, request, lock, mode, waitMs }, now);
       }
       case "renew": {
@@ -179,14 +185,17 @@ export class Dispatcher {
           command;
         const fault = this.#checkMinimumHold(atLeastMs);
         if (fault) throw new Refusal(fault);
-        return table.renew(
+        table.renew(
           { session, request, lock, ttlMs, atLeastMs, limitMs, extendsOnly, changesNothing, attempt },
           now,
         );
+        // After the renewal, because the attempt that it ends was another client's.
+        return this.#noteUse(caller, lock, now);
       }
       case "verify":
         return store.verify({ session, request, lock: command.lock });
       case "set":
+        this.#noteUse(caller, command.lock, now);
         return table.setValue({ session, request, lock: command.lock, value: command.value });
       case "cancel":
         return this.#cancel(caller, request, command.request, now);
@@ -224,6 +233,7 @@ export class Dispatcher {
         return jobs.execute(caller, request, visibleTo(caller.access));
       case "history":
       case "top":
+      case "overview":
         if (!history) refuse("UNSUPPORTED", "This server keeps no history. See its --history-size.");
         return history.execute(request, visibilityRules(caller.access));
       case "backup":
@@ -329,7 +339,9 @@ function toAcquire(
     atLeastMs: request.atLeast,
     priority: request.priority,
     supersedes: request.supersede,
+    kind: request.kind,
     isKeyGenerated: request.isKeyGenerated,
+    creator: request.creator,
   };
 }
 
@@ -352,4 +364,5 @@ type TableField = {
   atLeast: "atLeastMs";
   priority: "priority";
   supersede: "supersedes";
+  kind: "kind";
 }[keyof typeof OPERATIONS.acquire.fields];

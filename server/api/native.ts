@@ -58,6 +58,7 @@ export interface NativeOptions {
 }
 
 export class NativeHandler implements ProtocolHandler, SessionListener {
+  hasTimedOut = false;
   heartbeat: Heartbeat | undefined;
   lastHeardMs: number | undefined;
   readonly #options: NativeOptions;
@@ -118,6 +119,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   }
 
   onTimeout(afterMs: number): void {
+    this.hasTimedOut = true;
     const expected = this.#session ? "heartbeat" : "hello";
     const message = `Connection timed out: no ${expected} within ${afterMs} ms.`;
     this.fail({ code: "TIMEOUT", message }, CLOSE.policy);
@@ -131,7 +133,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     this.#isClosed = true;
     this.#leases?.close();
     if (this.#endsWithConnection && this.#session) {
-      this.#options.sessions.end(this.#session, { outcome: "died", why: "disconnected" });
+      this.#options.sessions.end(this.#session, { outcome: this.hasTimedOut ? "silent" : "disconnected" });
     } else this.#session?.detach(this);
     this.#session = undefined;
   }

@@ -29,6 +29,7 @@ const VERBS: Readonly<Partial<Record<Operation, string>>> = {
   who: "inspect",
   history: "read the history of",
   top: "read the history of",
+  overview: "read the history of",
   jobs: "list jobs",
   pauseJob: "pause job",
   resumeJob: "resume job",
@@ -57,7 +58,7 @@ export function denialOf(access: Access, request: Scope): Denial | undefined {
     if (access.allowsUnderPrefix(permission, prefix)) return undefined;
     return deny(access, `${verb} "${prefix}*"`, `${lacks} for this prefix`);
   }
-  const isPattern = op === "history" || op === "top";
+  const isPattern = op === "history" || op === "top" || op === "overview";
   const denied = namesOf(request).find((name) => {
     const wildcardAt = isPattern ? name.indexOf("*") : -1;
     if (wildcardAt === -1) return !access.allows(permission, name);

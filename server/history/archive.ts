@@ -9,7 +9,7 @@ import { dirname } from "node:path";
 import type { HistoryGap } from "../../client/protocol/messages.ts";
 import { openFile } from "../store/directory/local/files.ts";
 import { HistoryDatabase } from "./database.ts";
-import type { Batch, Query, QueryResult, RequestRecord } from "./entries.ts";
+import type { Batch, PeriodEnd, Query, QueryResult, RequestRecord } from "./entries.ts";
 
 const MEMORY_BYTES_MAX = 16 * 2 ** 20;
 /** The history does not shrink further on a full disk. */
@@ -62,10 +62,10 @@ export class Archive {
     }
   }
 
-  endPeriod(): void {
+  endPeriod(state: PeriodEnd): void {
     this.#retries.clear();
     try {
-      this.#database.endPeriod("stopped");
+      this.#database.endPeriod(this.#lost ? "crashed" : state);
     } catch (error) {
       this.#onFailure("write", error);
     }

@@ -7,7 +7,7 @@
 import { DatabaseSync, type SQLInputValue, type StatementSync } from "node:sqlite";
 import { LOSS_OUTCOMES } from "../../client/protocol/history.ts";
 import { LIST_NAMES_MAX } from "../../client/protocol/limits.ts";
-import type { HistoryGap, NameRanking, ServerPeriod } from "../../client/protocol/messages.ts";
+import type { HistoryBucket, HistoryGap, NameRanking, ServerPeriod } from "../../client/protocol/messages.ts";
 import { ancestors } from "../lock/paths.ts";
 import { allows } from "../auth/access_keys.ts";
 import {
@@ -15,6 +15,7 @@ import {
   DROPPED_ENTRIES,
   IMPORTANCE,
   type Importance,
+  type PeriodEnd,
   type Query,
   type QueryResult,
   type RecordedEntry,
@@ -24,25 +25,33 @@ import { groupOf, Ranking } from "./ranking.ts";
 
 /** The end of an unfinished entry. It lets one comparison select the entries of a time range. */
 const NOT_ENDED = Number.MAX_SAFE_INTEGER;
-/** How many entries one statement deletes or groups. It bounds SQLite's memory and its log. */
+/** How many entries one statement deletes. It bounds SQLite's memory and its log. */
 const PRUNE_CHUNK = 500;
-const RANKING_CHUNK = 20_000;
 /** About the size of an entry with its indexes. */
-const ENTRY_BYTES = 300;
+const ENTRY_BYTES = 330;
 /** This fraction of a full history is reserved for the latest entries, however unimportant. */
 const RECENT_FRACTION = 0.1;
 /** Gaps with one cause are merged if they are closer than this. */
 const GAP_MERGE_MS = 5_000;
 const PERIODS_MAX = 100;
+/** More than a page, because a name has a row for each of its kinds. */
+const RANKED_NAMES_MAX = 4 * LIST_NAMES_MAX;
 
 /** Selects the parts of the requests that a restart or failover has interrupted. */
-const IS_FRAGMENT = "(restored IS NOT NULL OR outcome = 'server-stopped')";
+const IS_PART = "(restored IS NOT NULL OR outcome IN ('server-stopped', 'unknown'))";
+const IS_INCIDENT = `importance = ${IMPORTANCE.incident}`;
 const IS_IN_RANGE = "(requested <= :until AND ended >= :since)";
+
+/**
+ * How `top` and `overview` count a row. The other rows continue a hold or a wait that is counted elsewhere.
+ */
+const COUNTS_AS = { nothing: 0, grant: 1, refusal: 2 } as const;
 
 /** Raise it with every change to the tables or to what they contain. */
 const FORMAT = 1;
 
-// Both large indexes cover the filters, so a search reads no entry.
+// The large indexes cover the filters, so a search reads no entry. `by_group` also covers a ranking, and has
+// the order of its groups, so that nothing is sorted.
 const SCHEMA = `
   PRAGMA auto_vacuum = INCREMENTAL;
   PRAGMA journal_mode = WAL;
@@ -52,26 +61,30 @@ const SCHEMA = `
   PRAGMA user_version = ${FORMAT};
   CREATE TABLE IF NOT EXISTS entries (
     id INTEGER PRIMARY KEY, unfinished_key INTEGER, importance INTEGER, name TEXT, name_group TEXT,
-    token INTEGER, requested INTEGER, granted INTEGER, restored INTEGER, ended INTEGER, kept INTEGER,
-    tree INTEGER, is_extra_slot INTEGER, outcome TEXT, details TEXT
+    kind TEXT, token INTEGER, requested INTEGER, granted INTEGER, restored INTEGER, ended INTEGER,
+    counts_as INTEGER, waiting_since INTEGER, is_loss INTEGER, tree INTEGER, outcome TEXT, details TEXT
   );
   CREATE INDEX IF NOT EXISTS by_name ON entries (name, requested, ended, importance, token);
   CREATE INDEX IF NOT EXISTS by_time ON entries (requested, ended, importance, token);
   CREATE INDEX IF NOT EXISTS trees ON entries (name, requested) WHERE tree;
-  CREATE INDEX IF NOT EXISTS fragments ON entries (name, requested) WHERE ${IS_FRAGMENT};
+  CREATE INDEX IF NOT EXISTS by_group
+    ON entries (name_group, kind, name, requested, ended, granted, counts_as, waiting_since, is_loss);
+  CREATE INDEX IF NOT EXISTS parts ON entries (name) WHERE ${IS_PART};
+  CREATE INDEX IF NOT EXISTS incidents ON entries (ended) WHERE ${IS_INCIDENT};
   CREATE INDEX IF NOT EXISTS unfinished ON entries (unfinished_key) WHERE unfinished_key IS NOT NULL;
   CREATE TABLE IF NOT EXISTS periods ("from" INTEGER PRIMARY KEY, "to" INTEGER, server TEXT, state TEXT);
   CREATE TABLE IF NOT EXISTS gaps (message TEXT, "from" INTEGER, "to" INTEGER);
   CREATE INDEX IF NOT EXISTS gaps_by_end ON gaps ("to");
 `;
 
-// A restored request has one entry before the restart and one after it, but must count only once.
 const RANKING_COLUMNS = `
-  total(max(0, min(coalesce(granted, ended), :until) - max(coalesce(restored, requested), :since))) AS waited,
-  max(0, max(min(coalesce(granted, ended), :now) - requested)) AS longestWait,
-  total(granted BETWEEN max(coalesce(restored, 0), :since) AND :until AND NOT kept) AS grants,
-  total(granted IS NULL AND ended <= :until AND outcome NOT IN ('waiting', 'server-stopped')) AS failed,
-  total(granted IS NOT NULL AND ended <= :until AND outcome IN ('${LOSS_OUTCOMES.join("', '")}')) AS losses,
+  total(max(0, min(coalesce(granted, ended), :until) - max(waiting_since, :since)))
+    FILTER (WHERE waiting_since) AS waited,
+  max(0, coalesce(max(min(coalesce(granted, ended), :now) - requested) FILTER (WHERE waiting_since), 0))
+    AS longestWait,
+  count(*) FILTER (WHERE counts_as = ${COUNTS_AS.grant} AND granted BETWEEN :since AND :until) AS grants,
+  count(*) FILTER (WHERE counts_as = ${COUNTS_AS.refusal} AND ended <= :until) AS failed,
+  count(*) FILTER (WHERE is_loss AND ended <= :until) AS losses,
   max(0, coalesce(max(min(ended, :now) - granted), 0)) AS longestHold
 `;
 
@@ -136,12 +149,14 @@ export class HistoryDatabase {
   }
 
   /** Ends the running period, if any, and its unfinished entries. */
-  endPeriod(state: "stopped" | "crashed"): void {
+  endPeriod(state: PeriodEnd): void {
     this.#transaction(() => {
-      this.#run(`
-        UPDATE entries SET unfinished_key = NULL, outcome = 'server-stopped',
-          ended = (SELECT max("to") FROM periods WHERE state = 'running')
-        WHERE unfinished_key IS NOT NULL`);
+      this.#run(
+        `UPDATE entries SET unfinished_key = NULL, outcome = :outcome,
+          ended = max(coalesce(granted, requested), coalesce(restored, 0), (SELECT max("to") FROM periods))
+        WHERE unfinished_key IS NOT NULL`,
+        { outcome: state === "stopped" ? "server-stopped" : "unknown" },
+      );
       this.#run("UPDATE periods SET state = :state WHERE state = 'running'", { state });
     });
   }
@@ -166,9 +181,9 @@ export class HistoryDatabase {
     const { lastId } = this.#all<{ lastId: number }>("SELECT max(id) AS lastId FROM entries")[0]!;
     const recentId = lastId - Math.ceil(RECENT_FRACTION * bytesMax / ENTRY_BYTES);
     for (const importance of Object.values(IMPORTANCE)) {
-      const endId = importance === IMPORTANCE.notable ? lastId : recentId;
-      while (this.bytes > bytesMax && this.#pruneChunk(importance, endId));
+      while (this.bytes > bytesMax && this.#pruneChunk(importance, recentId));
     }
+    while (this.bytes > bytesMax && this.#pruneChunk(IMPORTANCE.incident, lastId));
     this.#database.exec("PRAGMA incremental_vacuum");
   }
 
@@ -188,12 +203,14 @@ export class HistoryDatabase {
     const periods = this.#all<ServerPeriod>(
       `SELECT * FROM periods ORDER BY "from" DESC LIMIT ${PERIODS_MAX}`,
     );
-    if (op === "history") return { ...this.#search(query), names: [], periods, gaps };
+    if (op === "history") return { entries: this.#search(query), periods, gaps };
+    if (op === "parts") return { entries: this.#parts(query), periods, gaps };
+    if (op === "overview") return { buckets: this.#buckets(query), periods, gaps };
     const ranking = this.#rank(query);
     if (ranking.isTrimmed) {
       gaps.push({ from: since, to: until, message: "There are too many names to add up all their entries." });
     }
-    return { entries: [], fragments: [], names: ranking.rows().slice(0, LIST_NAMES_MAX + 1), periods, gaps };
+    return { names: ranking.rows().slice(0, LIST_NAMES_MAX + 1), periods, gaps };
   }
 
   close(): void {
@@ -201,21 +218,36 @@ export class HistoryDatabase {
   }
 
   #insert({ entries, importance, key }: RequestRecord, index: number): void {
-    const { name, token = null, requested, granted, restored, ended, kept, tree, outcome, ...details } =
-      entries[index]!;
-    this.#prepare("INSERT INTO entries VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)").run(
+    const entry = entries[index]!;
+    const {
+      name,
+      kind = null,
+      token = null,
+      requested,
+      granted,
+      restored,
+      ended,
+      tree,
+      outcome,
+      ...details
+    } = entry;
+    const isExtraSlot = entries[index - 1]?.name === name;
+    const hasWaited = !isExtraSlot && isContending(entry) && (granted ?? Infinity) > (restored ?? requested);
+    this.#prepare("INSERT INTO entries VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)").run(
       ended === undefined ? key! : null,
       importance,
       name,
       groupOf(name),
+      kind,
       token,
       requested,
       granted ?? null,
       restored ?? null,
       ended ?? NOT_ENDED,
-      kept ? 1 : 0,
+      isExtraSlot ? COUNTS_AS.nothing : countOf(entry),
+      hasWaited && ended !== requested ? restored ?? requested : null,
+      !isExtraSlot && granted !== undefined && LOSS_OUTCOMES.includes(outcome) ? 1 : 0,
       tree ? 1 : 0,
-      entries[index - 1]?.name === name ? 1 : 0,
       outcome,
       JSON.stringify(details),
     );
@@ -249,31 +281,44 @@ export class HistoryDatabase {
     return true;
   }
 
-  #search(query: Query): Pick<QueryResult, "entries" | "fragments"> {
+  #search(query: Query): RecordedEntry[] {
     const entries = this.#select(query, `entries WHERE ${IS_IN_RANGE}`);
     for (const name of query.name.includes("*") ? [] : ancestors(query.name)) {
       entries.push(
         ...this.#select({ ...query, name }, `entries INDEXED BY trees WHERE tree AND ${IS_IN_RANGE}`),
       );
     }
-    const outOfRange = `entries INDEXED BY fragments WHERE ${IS_FRAGMENT} AND NOT ${IS_IN_RANGE}`;
-    return { entries, fragments: this.#select(query, outOfRange) };
+    if (!query.notable) return entries;
+    const incidents = `entries INDEXED BY incidents WHERE ${IS_INCIDENT} AND ${IS_IN_RANGE}`;
+    return [...entries, ...this.#select(query, incidents, "ended")];
   }
 
   /** Returns the latest entries that match. `source` is a table with the start of a WHERE clause. */
-  #select(query: Query, source: string): RecordedEntry[] {
+  #select(query: Query, source: string, order = "requested"): RecordedEntry[] {
     const { where, parameters } = filterOf(query);
-    const rows = this.#all<{ details: string; kept: number; tree: number }>(
-      `SELECT name, token, requested, granted, restored, nullif(ended, ${NOT_ENDED}) AS ended, outcome,
-        kept, tree, details
-      FROM entries WHERE id IN (SELECT id FROM ${source} AND ${where} ORDER BY requested DESC, id DESC LIMIT :limit)
-      ORDER BY requested DESC, id DESC`,
+    return this.#read(
+      `SELECT id FROM ${source} AND ${where} ORDER BY ${order} DESC, id DESC LIMIT :limit`,
       { ...parameters, limit: query.limit },
     );
-    return rows.map(({ details, kept, tree, ...columns }) => {
+  }
+
+  #parts({ requests = [] }: Query): RecordedEntry[] {
+    const ids = `SELECT id FROM entries INDEXED BY parts
+      WHERE ${IS_PART} AND name = :name AND details ->> '$.session' = :session`;
+    return requests.flatMap(([name, session]) => this.#read(ids, { name, session }));
+  }
+
+  /** Returns the entries whose ids a statement selects, the latest first. */
+  #read(ids: string, parameters: Parameters): RecordedEntry[] {
+    const rows = this.#all<{ details: string; tree: number }>(
+      `SELECT name, kind, token, requested, granted, restored, nullif(ended, ${NOT_ENDED}) AS ended, outcome,
+        tree, details
+      FROM entries WHERE id IN (${ids}) ORDER BY requested DESC, id DESC`,
+      parameters,
+    );
+    return rows.map(({ details, tree, ...columns }) => {
       const present = Object.entries(columns).filter(([, value]) => value !== null);
       const entry = { ...Object.fromEntries(present), ...JSON.parse(details) };
-      if (kept) entry.kept = true;
       if (tree) entry.tree = true;
       if (entry.behind && !this.#mayRead(entry.behind.name)) delete entry.behind;
       return entry;
@@ -282,20 +327,36 @@ export class HistoryDatabase {
 
   #rank(query: Query): Ranking {
     const { where, parameters } = filterOf(query);
-    const { since, until, now, name } = query;
-    const chunks = this.#all<{ startId: number }>(
-      `SELECT DISTINCT id - id % ${RANKING_CHUNK} AS startId FROM entries WHERE ${IS_IN_RANGE}`,
-      { since, until },
-    );
-    const sql = `
-      SELECT iif(min(name) = max(name), name, name_group) AS name, ${RANKING_COLUMNS} FROM entries NOT INDEXED
-      WHERE id >= :startId AND id < :startId + ${RANKING_CHUNK} AND ${IS_IN_RANGE} AND NOT is_extra_slot AND ${where}
-      GROUP BY ${name === "*" ? "name_group" : "entries.name"}`;
+    const { now, name } = query;
+    const groups = name === "*"
+      ? "name_group, kind"
+      : `name_group, kind, entries.name ORDER BY waited DESC, losses DESC, failed DESC, grants DESC
+        LIMIT ${RANKED_NAMES_MAX}`;
+    const rows = this.#prepare(
+      `SELECT iif(min(name) = max(name), name, name_group) AS name, kind, ${RANKING_COLUMNS}
+      FROM entries INDEXED BY by_group WHERE ${IS_IN_RANGE} AND ${where} GROUP BY ${groups}`,
+    ).iterate({ ...parameters, now }) as Iterable<NameRanking>;
     const ranking = new Ranking(name);
-    for (const { startId } of chunks) {
-      for (const row of this.#all<NameRanking>(sql, { ...parameters, now, startId })) ranking.add(row);
-    }
+    for (const row of rows) ranking.add({ ...row, kind: row.kind ?? undefined });
     return ranking;
+  }
+
+  /** One statement for each interval reads the indexes in order, whereas GROUP BY would sort all entries. */
+  #buckets(query: Query): HistoryBucket[] {
+    const { where, parameters } = filterOf(query);
+    const sql = `
+      SELECT :since AS "from", count(*) FILTER (WHERE counts_as = ${COUNTS_AS.grant}) AS holds,
+        count(*) FILTER (WHERE waiting_since = requested) AS waits,
+        (SELECT count(*) FROM entries INDEXED BY incidents
+          WHERE ${IS_INCIDENT} AND ended BETWEEN :since AND :until AND is_loss AND ${where}) AS losses
+      FROM entries INDEXED BY by_time WHERE requested BETWEEN :since AND :until AND ${where}`;
+    const buckets: HistoryBucket[] = [];
+    for (let since = query.since; since <= query.until; since += query.stepMs!) {
+      buckets.push(
+        ...this.#all<HistoryBucket>(sql, { ...parameters, since, until: since + query.stepMs! - 1 }),
+      );
+    }
+    return buckets;
   }
 
   #mayRead(name: string): boolean {
@@ -326,6 +387,18 @@ export class HistoryDatabase {
   }
 }
 
+/** A standby and a job's other callers are meant to wait. */
+function isContending({ kind }: RecordedEntry): boolean {
+  return kind !== "leader" && kind !== "job";
+}
+
+function countOf(entry: RecordedEntry): number {
+  const { granted, restored = 0, kept, outcome } = entry;
+  if (granted !== undefined) return kept || granted < restored ? COUNTS_AS.nothing : COUNTS_AS.grant;
+  const isRefusal = isContending(entry) && outcome !== "waiting" && outcome !== "server-stopped";
+  return isRefusal ? COUNTS_AS.refusal : COUNTS_AS.nothing;
+}
+
 /** Translates a query's filters, other than its time range, into SQL. */
 function filterOf(query: Query): { where: string; parameters: Parameters } {
   const { name, since, until, token, client, granted, notable, rules } = query;
@@ -339,9 +412,11 @@ function filterOf(query: Query): { where: string; parameters: Parameters } {
   else if (name !== "*") add("name GLOB :name", { name: name.replace(/[?[]/g, "[$&]") });
   if (token !== undefined) add("token = :token", { token });
   if (granted) add("token IS NOT NULL");
-  if (notable) add(`importance = ${IMPORTANCE.notable}`);
+  if (notable) add(`importance >= ${IMPORTANCE.notable}`);
   if (client !== undefined) {
-    add("instr(concat(details ->> '$.client.name', '@', details ->> '$.client.host'), :client)", { client });
+    const has = (field: string) =>
+      `instr(concat(details ->> '$.${field}.name', '@', details ->> '$.${field}.host'), :client)`;
+    add(`(${has("client")} OR ${has("creator")})`, { client });
   }
   if (rules) add("readable(name)");
   return { where: conditions.join(" AND "), parameters };

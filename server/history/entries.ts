@@ -3,18 +3,28 @@
  *
  * @module
  */
-import type { HistoryEntry, HistoryGap, NameRanking, ServerPeriod } from "../../client/protocol/messages.ts";
+import type {
+  HistoryBucket,
+  HistoryEntry,
+  HistoryGap,
+  NameRanking,
+  ServerPeriod,
+} from "../../client/protocol/messages.ts";
 import type { Rule } from "../auth/access.ts";
 
-/** Under load, and when the history is full, the less important entries are dropped first. */
-export const IMPORTANCE = { routine: 0, contended: 1, notable: 2 } as const;
+/**
+ * Under load, and when the history is full, the less important entries are dropped first. An _incident_ is a
+ * lost lock or a failed job.
+ */
+export const IMPORTANCE = { routine: 0, contended: 1, notable: 2, incident: 3 } as const;
 export type Importance = typeof IMPORTANCE[keyof typeof IMPORTANCE];
 
 /** What may be missing once entries of each importance are dropped. */
 export const DROPPED_ENTRIES: Readonly<Record<Importance, string>> = {
   [IMPORTANCE.routine]: "Short, uncontended holds",
   [IMPORTANCE.contended]: "Holds and waits of under a second",
-  [IMPORTANCE.notable]: "Entries of all kinds",
+  [IMPORTANCE.notable]: "Entries other than losses and failed jobs",
+  [IMPORTANCE.incident]: "Entries of all kinds",
 };
 
 /** An entry without the fields that are derived from its times. */
@@ -30,15 +40,19 @@ export interface RequestRecord {
 
 /** What a recorder writes at once. */
 export interface Batch {
-  /** The recorder's life so far. */
+  /** The recorder's life, as far as it is written completely with this batch. */
   readonly period: Omit<ServerPeriod, "state">;
   readonly records: readonly RequestRecord[];
   readonly gaps: readonly HistoryGap[];
 }
 
-/** A `history` or `top` request, as one daemon's database sees it. */
+/** A request, as one daemon's database sees it. */
 export interface Query {
-  readonly op: "history" | "top";
+  /** `parts` returns the entries that a restart or failover has begun or ended, for {@link requests}. */
+  readonly op: "history" | "top" | "overview" | "parts";
+  readonly requests?: readonly (readonly [name: string, session: string])[];
+  /** For `overview`, the length of an interval. */
+  readonly stepMs?: number;
   /** A name in which `*` matches any text. */
   readonly name: string;
   readonly since: number;
@@ -55,22 +69,24 @@ export interface Query {
 
 /** One daemon's part of a response. */
 export interface QueryResult {
-  /** For `history`: the latest requests first. */
-  readonly entries: readonly RecordedEntry[];
-  /** For `history`: entries outside the time range that may be another part of a restored request. */
-  readonly fragments: readonly RecordedEntry[];
+  /** For `history` and `parts`: the latest requests first. */
+  readonly entries?: readonly RecordedEntry[];
   /** For `top`. */
-  readonly names: readonly NameRanking[];
+  readonly names?: readonly NameRanking[];
+  /** For `overview`. */
+  readonly buckets?: readonly HistoryBucket[];
   readonly periods: readonly ServerPeriod[];
   readonly gaps: readonly HistoryGap[];
 }
+
+export type PeriodEnd = "stopped" | "crashed";
 
 /** A daemon's own history. No method blocks or fails. */
 export interface HistoryStorage {
   /** Resolves when the batch has been written or dropped. */
   write(batch: Batch): Promise<void>;
-  /** Ends the current period, with its unfinished requests. */
-  endPeriod(): void;
+  /** Ends the current period, with its unfinished requests. `crashed` means that its end is missing. */
+  endPeriod(state: PeriodEnd): void;
   /** Resolves to undefined if the history cannot be read. */
   query(query: Query): Promise<QueryResult | undefined>;
   close(): Promise<void>;
@@ -80,7 +96,7 @@ export interface HistoryStorage {
 export type WorkerCall =
   | { readonly method: "write"; readonly batch: Batch }
   | { readonly method: "query"; readonly query: Query }
-  | { readonly method: "endPeriod" }
+  | { readonly method: "endPeriod"; readonly state: PeriodEnd }
   | { readonly method: "close" };
 
 /** There is one result for each call, in order. */

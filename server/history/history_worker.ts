@@ -16,7 +16,7 @@ function execute(archive: Archive, call: WorkerCall): QueryResult | void {
     case "query":
       return archive.query(call.query);
     case "endPeriod":
-      return archive.endPeriod();
+      return archive.endPeriod(call.state);
     case "close":
       return archive.close();
     default:

@@ -18,11 +18,11 @@ export class LossLog implements TableObserver, Disposable {
     this.#log = log;
   }
 
-  onLoss({ session, entry: { resource, token } }: LockRequest, ending: Ending): void {
+  onLoss({ session, kind, client: profile, entry: { resource, token } }: LockRequest, ending: Ending): void {
     const name = withoutSlot(resource.name);
     this.#throttle.write("lock.lost", name, (repeated) => {
-      const client = clientText(session.client, `session ${session.id}`);
-      this.#log.warn("lock.lost", { name, token, client, ...ending, ...repeated });
+      const client = clientText(profile, `session ${session.id}`);
+      this.#log.warn("lock.lost", { name, token, ...kind && { kind }, client, ...ending, ...repeated });
     });
   }
 

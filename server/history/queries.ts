@@ -1,15 +1,18 @@
 /**
- * Executes `history` and `top`: queries this daemon and its standbys, and merges the
+ * Executes `history`, `top` and `overview`: queries this daemon and its standbys, and merges the
  * results. See `docs/internals/design/observability.md#the-history`.
  *
  * @module
  */
 import { Buffer } from "node:buffer";
+import { MS_BY_UNIT } from "../../client/protocol/duration.ts";
+import { isIncident } from "../../client/protocol/history.ts";
 import type {
   Checked,
   HistoryCoverage,
   HistoryEntry,
   HistoryGap,
+  HistoryOverview,
   HistoryPage,
   ServerPeriod,
   TopPage,
@@ -28,8 +31,16 @@ const CONCURRENT_QUERIES_MAX = 16;
 /** Keeps a response well within a connection's output buffer. */
 const RESPONSE_BYTES_MAX = 400_000;
 const TERMS_MAX = 100;
+const { s: SECOND_MS, m: MINUTE_MS, h: HOUR_MS, d: DAY_MS } = MS_BY_UNIT;
+/** The intervals of an overview. Longer ones are whole days. */
+const STEPS_MS = [
+  ...[1, 2, 5, 10, 30].map((count) => count * SECOND_MS),
+  ...[1, 2, 5, 10, 15, 30].map((count) => count * MINUTE_MS),
+  ...[1, 2, 3, 6, 12].map((count) => count * HOUR_MS),
+];
 
-export type HistoryRequest = Checked<"history"> | Checked<"top">;
+export type HistoryRequest = Checked<"history"> | Checked<"top"> | Checked<"overview">;
+type HistoryResponse = HistoryPage | TopPage | HistoryOverview;
 
 /** The start of a period in which a daemon of the cluster was active. */
 export type PeriodStart = Pick<ServerPeriod, "server" | "from">;
@@ -41,7 +52,6 @@ export interface HistoryQueriesOptions {
   readonly storage: HistoryStorage;
   readonly recorder: HistoryRecorder;
   readonly clock: Clock;
-  readonly serverName: string;
   readonly ageMsMax: number;
   readonly queryStandbys: QueryStandbys | undefined;
   /**
@@ -50,18 +60,22 @@ export interface HistoryQueriesOptions {
   readonly terms: Map<string, PeriodStart>;
 }
 
+/** Journals the start of a term, also if the daemon keeps no history. */
+export function recordTerm(terms: Map<string, PeriodStart>, start: PeriodStart): void {
+  terms.set(String(start.from), start);
+  for (const key of [...terms.keys()].slice(0, -TERMS_MAX)) terms.delete(key);
+}
+
 export class HistoryQueries {
   readonly #options: HistoryQueriesOptions;
   #running = 0;
 
   constructor(options: HistoryQueriesOptions) {
-    const { terms, serverName: server, recorder: { sinceWallMs: from } } = this.#options = options;
-    terms.set(String(from), { server, from });
-    for (const key of [...terms.keys()].slice(0, -TERMS_MAX)) terms.delete(key);
+    this.#options = options;
   }
 
   /** Resolves to the response, or rejects with a `Refusal`. */
-  async execute(request: HistoryRequest, rules: Query["rules"]): Promise<HistoryPage | TopPage> {
+  async execute(request: HistoryRequest, rules: Query["rules"]): Promise<HistoryResponse> {
     const { since = 0, until = Infinity } = request;
     if (since > until) refuse("BAD_REQUEST", 'Invalid field "since": it is after "until".');
     if (this.#running >= CONCURRENT_QUERIES_MAX) {
@@ -75,40 +89,43 @@ export class HistoryQueries {
     }
   }
 
-  async #execute(request: HistoryRequest, rules: Query["rules"]): Promise<HistoryPage | TopPage> {
+  async #execute(request: HistoryRequest, rules: Query["rules"]): Promise<HistoryResponse> {
     const { recorder, clock } = this.#options;
-    const { op, name, since = 0, until = Infinity, limit } = request;
     const flushed = recorder.flush().then(() => true);
     const isBehind = recorder.isBehind;
     const isFlushed = await within(flushed, FLUSH_TIMEOUT_MS);
     const now = Math.round(epochMsOf(clock) + clock.now());
-    // Entries from before and after a restart are merged, so fetch more than the limit.
-    const query = {
-      ...request,
-      since,
-      until: Math.min(until, now),
-      now,
-      limit: 2 * limit + 1,
-      rules,
-    };
+    const query = queryOf(request, now, rules);
     const results = await this.#collect(query);
-    const { periods, gaps } = this.#coverage(results, query);
+    const { periods, gaps } = this.#coverage(results, query, request.since !== undefined);
     const late = { from: now, to: now, message: "The latest entries have not been written yet." };
     const coverage = { periods, gaps: isBehind || !isFlushed ? [...gaps, late] : gaps };
-    if (op === "top") {
-      const ranking = new Ranking(name);
-      for (const row of results.flatMap(({ names }) => names)) ranking.add(row);
-      const all = ranking.rows();
-      const names = firstPage(all, limit);
-      return { names, more: names.length < all.length, ...coverage };
-    }
-    const parts = results.flatMap(({ entries, fragments }) => [...entries.toReversed(), ...fragments]);
-    const all = joinRestored(parts)
-      .filter(({ requested, ended = Infinity }) => requested <= until && ended >= since);
-    const newestFirst = all.toReversed().map((entry) => withDurations(entry, now));
-    const entries = firstPage(newestFirst, limit).reverse();
-    const more = entries.length < all.length || results.some(({ entries }) => entries.length >= query.limit);
-    return { entries, more, ...coverage };
+    if (request.op === "top") return { ...rank(results, request), ...coverage };
+    if (request.op === "overview") return { step: query.stepMs!, buckets: addUp(results), ...coverage };
+    return { ...await this.#page(results, query, request), ...coverage };
+  }
+
+  /** Completes the requests that a restart or failover has interrupted, and chooses the latest entries. */
+  async #page(
+    results: readonly QueryResult[],
+    query: Query,
+    { since = 0, until = Infinity, limit, notable }: Checked<"history">,
+  ): Promise<Pick<HistoryPage, "entries" | "more">> {
+    const entriesOf = (results: readonly QueryResult[]) =>
+      results.flatMap(({ entries = [] }) => entries.toReversed());
+    const found = distinct(entriesOf(results));
+    const requests = distinct(found.filter(isPart).map(({ name, session }) => [name, session] as const));
+    const parts = requests.length > 0
+      ? entriesOf(await this.#collect({ ...query, op: "parts", requests }))
+      : [];
+    const all = joinParts(found, parts)
+      .filter(({ requested, ended = Infinity }) => requested <= until && ended >= since)
+      .map((entry) => withDurations(entry, query.now));
+    const incidents = new Set(notable ? all.filter(isIncident).sort((a, b) => b.ended! - a.ended!) : []);
+    const chosen = new Set(firstPage([...new Set([...incidents, ...all.toReversed()])], limit));
+    const entries = all.filter((entry) => chosen.has(entry));
+    const isCut = results.some(({ entries = [] }) => distinct(entries).length >= query.limit);
+    return { entries, more: entries.length < all.length || isCut };
   }
 
   /** Returns the results of the daemons that respond in time. */
@@ -122,27 +139,36 @@ export class HistoryQueries {
   }
 
   /** Works out when a server was running during the query's range, and what the results lack. */
-  #coverage(results: readonly QueryResult[], { since, until, now }: Query): HistoryCoverage {
+  #coverage(
+    results: readonly QueryResult[],
+    { since, until, now }: Query,
+    hasStart: boolean,
+  ): HistoryCoverage {
+    const { recorder, ageMsMax } = this.#options;
     const periods = results.flatMap(({ periods }) => periods)
-      .map((period) => period.state === "running" ? { ...period, to: now } : period);
+      .map((period) => period.from === recorder.sinceWallMs ? { ...period, to: now } : period);
     const gaps: HistoryGap[] = results.flatMap(({ gaps }) => gaps);
-    for (const { server, to } of periods.filter(({ state }) => state === "crashed")) {
-      const message = `Server ${server} crashed, so its last entries may be missing.`;
-      gaps.push({ from: to, to: to + HEARTBEAT_MS, message });
-    }
     const terms = [...this.#options.terms.values()];
-    const oldestKept = now - this.#options.ageMsMax;
+    const oldestKept = now - ageMsMax;
     for (const [index, { server, from }] of terms.entries()) {
       const to = terms[index + 1]?.from ?? now;
       if (to < oldestKept || periods.some((period) => period.from === from)) continue;
       periods.push({ server, from, to, state: "unknown" });
       const message = `The entries of server ${server} are missing. It is down, cannot read its history, ` +
-        "or has restarted with its history in memory (see --history-directory).";
+        "has it turned off, or has restarted with its history in memory (see --history-directory).";
       gaps.push({ from, to, message });
     }
     periods.sort((a, b) => a.from - b.from);
-    const start = Math.max(oldestKept, periods[0]?.from ?? now);
-    if (since > 0 && since < start) {
+    for (const [index, { server, to, state }] of periods.slice(0, -1).entries()) {
+      if (state === "stopped" || state === "unknown") continue;
+      const message = `Server ${server} crashed or was replaced, so its last entries may be missing.`;
+      // The next server's clock may be behind.
+      gaps.push({ from: to, to: Math.max(to + HEARTBEAT_MS, periods[index + 1]!.from), message });
+    }
+    // Nothing is missing before a store's first term.
+    const firstFrom = Math.min(terms[0]?.from ?? now, periods[0]?.from ?? now);
+    const start = terms.length < TERMS_MAX ? oldestKept : Math.max(oldestKept, firstFrom);
+    if (hasStart && since < start && firstFrom <= start) {
       gaps.push({ from: 0, to: start, message: "The history does not go back that far." });
     }
     const overlaps = ({ from, to }: Pick<HistoryGap, "from" | "to">) => to >= since && from <= until;
@@ -150,25 +176,77 @@ export class HistoryQueries {
   }
 }
 
+function queryOf(request: HistoryRequest, now: number, rules: Query["rules"]): Query {
+  const { op, limit } = request;
+  const until = Math.min(request.until ?? now, now);
+  // The parts of a restored request are joined, so fetch more than the limit.
+  const query = { ...request, since: request.since ?? 0, until, now, limit: 2 * limit + 1, rules };
+  if (op !== "overview") return query;
+  const { since = until - DAY_MS } = request;
+  const fits = (stepMs: number) => Math.floor(until / stepMs) - Math.floor(since / stepMs) < limit;
+  let stepMs = STEPS_MS.find(fits) ?? DAY_MS;
+  while (!fits(stepMs)) stepMs *= 2;
+  return { ...query, since: since - since % stepMs, stepMs };
+}
+
+function rank(
+  results: readonly QueryResult[],
+  { name, limit }: Checked<"top">,
+): Pick<TopPage, "names" | "more"> {
+  const ranking = new Ranking(name);
+  for (const row of results.flatMap(({ names = [] }) => names)) ranking.add(row);
+  const all = ranking.rows();
+  const names = firstPage(all, limit);
+  return { names, more: names.length < all.length };
+}
+
+function addUp(results: readonly QueryResult[]): HistoryOverview["buckets"] {
+  const buckets = results.flatMap(({ buckets = [] }) => buckets);
+  return [...Map.groupBy(buckets, ({ from }) => from)].map(([from, parts]) => {
+    const sum = (field: "holds" | "waits" | "losses") => parts.reduce((sum, part) => sum + part[field], 0);
+    return { from, holds: sum("holds"), waits: sum("waits"), losses: sum("losses") };
+  });
+}
+
+function distinct<T>(values: readonly T[]): T[] {
+  return [...new Map(values.map((value) => [JSON.stringify(value), value])).values()];
+}
+
+function isInterrupted({ outcome }: RecordedEntry): boolean {
+  return outcome === "server-stopped" || outcome === "unknown";
+}
+
+function isPart(entry: RecordedEntry): boolean {
+  return entry.restored !== undefined || isInterrupted(entry);
+}
+
 /**
- * Joins each entry that a restart or failover interrupted with the entry of the restored request. Returns
- * the entries in the order of their requests.
+ * Joins each entry that a restart or failover interrupted with the entry of the restored request. Returns the
+ * entries that have a part among those `found`, in the order of their requests.
  */
-function joinRestored(entries: RecordedEntry[]): RecordedEntry[] {
+function joinParts(found: readonly RecordedEntry[], parts: readonly RecordedEntry[]): RecordedEntry[] {
+  const foundTexts = new Set(found.map((entry) => JSON.stringify(entry)));
   const joined = new Set<RecordedEntry>();
   const interrupted = new Map<string, RecordedEntry>();
-  for (let entry of entries.sort((a, b) => (a.restored ?? a.requested) - (b.restored ?? b.requested))) {
-    const keyOf = (token?: number, slot?: number) =>
-      JSON.stringify([entry.session, entry.request, entry.name, token, slot]);
-    // A request that was still waiting had no token yet.
-    const earlier = interrupted.get(keyOf(entry.token, entry.slot)) ?? interrupted.get(keyOf());
-    if (earlier && entry.restored !== undefined) {
-      const { requested, granted = entry.granted, behind } = earlier;
-      entry = { ...entry, requested, granted, behind };
-      joined.delete(earlier);
+  const startOf = ({ restored, requested }: RecordedEntry) => restored ?? requested;
+  for (const part of distinct([...found, ...parts]).sort((a, b) => startOf(a) - startOf(b))) {
+    const keyOf = (slot?: number) => JSON.stringify([part.session, part.request, part.name, slot]);
+    const key = keyOf(part.granted === undefined ? undefined : part.slot ?? 0);
+    // A request that was still waiting had no slot yet.
+    const earlier = part.restored === undefined
+      ? undefined
+      : interrupted.get(key) ?? interrupted.get(keyOf());
+    let [entry, isFound] = [part, foundTexts.has(JSON.stringify(part))];
+    if (earlier && (earlier.token ?? part.token) === part.token && earlier.mode === part.mode) {
+      const { requested, granted = part.granted, behind } = earlier;
+      entry = { ...part, requested, granted, behind };
+      isFound = joined.delete(earlier) || isFound;
+    } else if (earlier) {
+      // The lock was converted, or got a new attempt, after the last entry that its server could write.
+      entry = { ...part, requested: earlier.ended!, granted: earlier.ended };
     }
-    if (entry.outcome === "server-stopped") interrupted.set(keyOf(entry.token, entry.slot), entry);
-    joined.add(entry);
+    if (isInterrupted(entry)) interrupted.set(key, entry);
+    if (isFound) joined.add(entry);
   }
   return [...joined].sort((a, b) => a.requested - b.requested);
 }

@@ -69,6 +69,7 @@ export class Ranking {
     if (!known) return void this.#rows.set(key, row);
     this.#rows.set(key, {
       name: known.name === row.name ? row.name : key,
+      kind: known.kind === row.kind ? row.kind : undefined,
       waited: known.waited + row.waited,
       longestWait: Math.max(known.longestWait, row.longestWait),
       grants: known.grants + row.grants,

@@ -6,7 +6,7 @@
  *
  * @module
  */
-import type { HistoryOutcome } from "../../client/protocol/history.ts";
+import { type HistoryOutcome, isIncident } from "../../client/protocol/history.ts";
 import type { HistoryBlocker, HistoryGap } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import type { Ending } from "../lock/commands.ts";
@@ -26,7 +26,14 @@ import {
 
 /** A request that takes this long, from its arrival to its end, is notable. */
 const NOTABLE_MS = 1_000;
-const ORDINARY_OUTCOMES: readonly HistoryOutcome[] = ["released", "converted", "closed", "busy", "cancelled"];
+const ORDINARY_OUTCOMES: readonly HistoryOutcome[] = [
+  "released",
+  "converted",
+  "closed",
+  "elapsed",
+  "busy",
+  "cancelled",
+];
 
 const FLUSH_INTERVAL_MS = 500;
 /** How often an idle daemon records that it is running, which dates a crash. */
@@ -38,7 +45,8 @@ const BUCKET_SIZE = 12_000;
 const BUCKET_HEADROOM: Readonly<Record<Importance, number>> = {
   [IMPORTANCE.routine]: 9_000,
   [IMPORTANCE.contended]: 6_000,
-  [IMPORTANCE.notable]: 0,
+  [IMPORTANCE.notable]: 2_000,
+  [IMPORTANCE.incident]: 0,
 };
 /** These bound the time that one flush takes. The remaining requests wait for the next one. */
 const FINISHED_PER_FLUSH_MAX = 4_000;
@@ -78,10 +86,14 @@ export class HistoryRecorder implements TableObserver {
   readonly #finished: RequestRecord[] = [];
   readonly #timer: ReturnType<typeof setInterval>;
   #bucket = BUCKET_SIZE;
-  /** The highest importance that was dropped since the last flush. */
-  #dropped: Importance | undefined;
+  /** The highest importance and the earliest request that were dropped since the last flush. */
+  #dropped: { importance: Importance; sinceMs: number } | undefined;
   readonly #gaps: HistoryGap[] = [];
   #flushedMs: number;
+  /** Everything before this time has been put into a batch. */
+  #completeMs: number;
+  /** Whether the storage has received everything that this daemon has done. */
+  #isComplete = false;
   #heartbeatDueMs = 0;
   #pendingBatches = 0;
   #lastWrite = Promise.resolve();
@@ -90,7 +102,7 @@ export class HistoryRecorder implements TableObserver {
 
   constructor(options: HistoryRecorderOptions) {
     this.#options = options;
-    this.#flushedMs = options.clock.now();
+    this.#flushedMs = this.#completeMs = options.clock.now();
     this.sinceWallMs = this.#wallMs(this.#flushedMs);
     this.#timer = setInterval(() => this.#hasWork() && this.flush(), FLUSH_INTERVAL_MS);
   }
@@ -125,20 +137,27 @@ export class HistoryRecorder implements TableObserver {
   }
 
   onAttempt(lock: LockRequest): void {
-    this.onEnd(lock, { outcome: "superseded", why: "a new attempt has started" });
+    this.onEnd(lock, { outcome: "replaced", why: "a new attempt has started" });
     this.onGrant(lock);
+  }
+
+  onPassed(lock: LockRequest): void {
+    this.#update(lock, lock.sinceMs);
   }
 
   onEnd(waiter: Waiter, ending: Ending): void {
     const now = this.#options.clock.now();
     const progress = this.#take(waiter) ?? newProgress(waiter.sinceMs);
-    const { key, requestedMs, restoredMs, wasBlocked } = progress;
-    const importance = restoredMs === undefined
-      ? importanceOf(ending.outcome, now - requestedMs, wasBlocked)
-      : IMPORTANCE.notable;
+    if (ending.outcome === "released" || ending.outcome === "closed") {
+      ending = requestOf(waiter).command.failure ?? ending;
+    }
+    const { key, requestedMs } = progress;
+    const importance = importanceOf(progress, ending.outcome, now);
     // A request that was written as unfinished must be completed, whatever the load.
     if (key === undefined && this.#bucket <= BUCKET_HEADROOM[importance]) {
-      if (this.#dropped === undefined || importance > this.#dropped) this.#dropped = importance;
+      const dropped = this.#dropped ??= { importance, sinceMs: requestedMs };
+      if (importance > dropped.importance) dropped.importance = importance;
+      dropped.sinceMs = Math.min(dropped.sinceMs, requestedMs);
       return;
     }
     const entries = this.#entriesOf(waiter, progress, ending, now);
@@ -153,7 +172,8 @@ export class HistoryRecorder implements TableObserver {
     const now = clock.now();
     const records = this.#finished.splice(0, FINISHED_PER_FLUSH_MAX);
     if (this.#finished.length === 0) records.push(...this.#takeUnfinished());
-    const period = { server, from: this.sinceWallMs, to: this.#wallMs(now) };
+    if (!this.isBehind) this.#completeMs = now;
+    const period = { server, from: this.sinceWallMs, to: this.#wallMs(this.#completeMs) };
     const batch = { period, records, gaps: this.#takeGaps(now) };
     this.#bucket = Math.min(BUCKET_SIZE, this.#bucket + (now - this.#flushedMs) * ENTRIES_PER_SECOND / 1_000);
     this.#flushedMs = now;
@@ -163,13 +183,20 @@ export class HistoryRecorder implements TableObserver {
     return this.#lastWrite = written.finally(() => this.#pendingBatches--);
   }
 
-  /** Writes the last entries, and ends the period. Idempotent. */
+  /** Writes everything, because no request will follow. Otherwise the period ends like a crash. */
+  finish(): void {
+    do void this.flush(); while (
+      this.isBehind && !this.#isClosed && this.#pendingBatches < PENDING_BATCHES_MAX
+    );
+    if (!this.isBehind) this.#options.whenConfirmed(() => this.#isComplete = true);
+  }
+
+  /** Ends the period. Idempotent. */
   close(): void {
     if (this.#isClosed) return;
-    do void this.flush(); while (this.#finished.length > 0 && this.#pendingBatches < PENDING_BATCHES_MAX);
     this.#isClosed = true;
     clearInterval(this.#timer);
-    this.#options.storage.endPeriod();
+    this.#options.storage.endPeriod(this.#isComplete ? "stopped" : "crashed");
   }
 
   #hasWork(): boolean {
@@ -215,9 +242,10 @@ export class HistoryRecorder implements TableObserver {
   #takeGaps(now: number): HistoryGap[] {
     const gaps = this.#gaps.splice(0);
     if (this.#dropped === undefined) return gaps;
-    const message = `${DROPPED_ENTRIES[this.#dropped]} were only partly recorded, because of the load.`;
+    const { importance, sinceMs } = this.#dropped;
+    const message = `${DROPPED_ENTRIES[importance]} were only partly recorded, because of the load.`;
     this.#dropped = undefined;
-    return [...gaps, { from: this.#wallMs(this.#flushedMs), to: this.#wallMs(now), message }];
+    return [...gaps, { from: this.#wallMs(sinceMs), to: this.#wallMs(now), message }];
   }
 
   /** Returns an entry for each name that the client requested. NL locks have none: they block nobody. */
@@ -227,7 +255,7 @@ export class HistoryRecorder implements TableObserver {
     ending: Ending,
     endedMs: number | undefined,
   ): RecordedEntry[] {
-    const { session, id, command, entries, isKept } = requestOf(waiter);
+    const { session, id, command, entries, isKept, kind, client, creator } = requestOf(waiter);
     const { requestedMs, grantedMs, restoredMs, behind } = progress;
     const isGranted = grantedMs !== undefined;
     const optionalTime = (ms: number | undefined) => ms === undefined ? undefined : this.#wallMs(ms);
@@ -242,7 +270,9 @@ export class HistoryRecorder implements TableObserver {
         slot: isGranted && command.slots !== undefined ? entry.resource.slot : undefined,
         session: session.publicId,
         request: id,
-        client: session.client,
+        kind,
+        client,
+        creator: command.user && creator,
         reason: command.reason,
         labels: command.labels,
         requested: this.#wallMs(requestedMs),
@@ -276,7 +306,11 @@ function newProgress(requestedMs: number): Progress {
   };
 }
 
-function importanceOf(outcome: HistoryOutcome, durationMs: number, wasBlocked: boolean): Importance {
-  if (durationMs >= NOTABLE_MS || !ORDINARY_OUTCOMES.includes(outcome)) return IMPORTANCE.notable;
+function importanceOf(progress: Progress, outcome: HistoryOutcome, now: number): Importance {
+  const { requestedMs, grantedMs, restoredMs, wasBlocked } = progress;
+  if (isIncident({ granted: grantedMs, outcome })) return IMPORTANCE.incident;
+  // The part before a restart was written as unfinished, and so is notable too.
+  const isLong = now - requestedMs >= NOTABLE_MS || restoredMs !== undefined;
+  if (isLong || !ORDINARY_OUTCOMES.includes(outcome)) return IMPORTANCE.notable;
   return wasBlocked ? IMPORTANCE.contended : IMPORTANCE.routine;
 }

@@ -6,7 +6,15 @@
 import type { Log } from "../runtime/log.ts";
 import { within } from "../runtime/within.ts";
 import type { ArchiveOptions } from "./archive.ts";
-import type { Batch, HistoryStorage, Query, QueryResult, WorkerCall, WorkerMessage } from "./entries.ts";
+import type {
+  Batch,
+  HistoryStorage,
+  PeriodEnd,
+  Query,
+  QueryResult,
+  WorkerCall,
+  WorkerMessage,
+} from "./entries.ts";
 
 const WORKER = new URL("./history_worker.ts", import.meta.url);
 /** How long shutdown waits for the last writes. */
@@ -49,8 +57,8 @@ export class HistoryThread implements HistoryStorage {
     await this.#call({ method: "write", batch });
   }
 
-  endPeriod(): void {
-    void this.#call({ method: "endPeriod" });
+  endPeriod(state: PeriodEnd): void {
+    void this.#call({ method: "endPeriod", state });
   }
 
   async query(query: Query): Promise<QueryResult | undefined> {

@@ -15,7 +15,7 @@ import type {
 } from "../../client/protocol/messages.ts";
 import { clientText } from "../../client/protocol/text.ts";
 import type { Visibility } from "../auth/redaction.ts";
-import type { Ending, SessionId } from "../lock/commands.ts";
+import type { Ending, Notes, SessionId } from "../lock/commands.ts";
 import type { TableObserver } from "../lock/observer.ts";
 import type { LockRequest } from "../lock/request.ts";
 import { assert } from "../runtime/assert.ts";
@@ -162,6 +162,8 @@ export class Jobs implements TableObserver {
         this.#report({ ...stored, record: withDeadHolder(stored.record) });
       }
     }
+    // REST callers need not declare the kind.
+    this.#annotate(caller, request.lock, { kind: "job" });
     const { skipped, warning } = start;
     if (skipped === "postdated") log.warn("job.postdated", { name, warning });
     if (stored && scheduleText(stored.record.schedule) !== scheduleText(record.schedule)) {
@@ -172,7 +174,19 @@ export class Jobs implements TableObserver {
 
   #finish(caller: Caller, request: Checked<"finishJob">): JobResponse {
     this.#recordOutcome(request, this.#requireHolder(caller, request.lock));
-    return { lock: request.lock };
+    const { lock, outcome, exitCode } = request;
+    if (outcome === "timed-out") this.#annotate(caller, lock, { failure: { outcome } });
+    else if (outcome !== "succeeded") {
+      const cause = exitCode === undefined ? undefined : `exit code ${exitCode}`;
+      const why = outcome === "interrupted" ? outcome : cause;
+      this.#annotate(caller, lock, { failure: { outcome: "failed", why } });
+    }
+    return { lock };
+  }
+
+  #annotate({ id }: Caller, lock: number, notes: Notes): void {
+    const { table } = this.#options.sessions.store;
+    table.annotate(table.lockOf({ session: id!, lock })!, notes);
   }
 
   #recordOutcome(outcome: Parameters<typeof finishRun>[1], holder: Pick<Holder, "name" | "id">): void {
@@ -234,7 +248,7 @@ export class Jobs implements TableObserver {
   #requireHolder({ id }: Caller, lock: number): Holder {
     const held = id && this.#options.sessions.store.table.lockOf({ session: id, lock });
     if (!held) refuse("NOT_HELD", `Cannot use lock ${lock}: this session does not hold it.`);
-    const { entry: { resource: { name }, mode, token }, entries, command, session: { client } } = held;
+    const { entry: { resource: { name }, mode, token }, entries, command, client } = held;
     if (mode !== "EX" || entries.length > 1 || command.slots !== undefined) {
       refuse("BAD_REQUEST", 'A job requires a lock on a single name in mode EX, without "slots".');
     }

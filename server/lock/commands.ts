@@ -12,10 +12,12 @@ import type { ErrorCode, Fault } from "../../client/protocol/codes.ts";
 import type { HistoryOutcome } from "../../client/protocol/history.ts";
 import type {
   CancelledState,
+  ClientProfile,
   CycleParty,
   EventName,
   ExplainedName,
   Fenced,
+  LockKind,
   LossReason,
   NameState,
   Party,
@@ -42,8 +44,22 @@ export interface SessionParams {
   readonly proxy?: string | undefined;
 }
 
+/** What the tools show about a lock. It affects no decision of the table. */
+export interface Notes {
+  /** A lease needs none. See `LockRequest.kind`. */
+  readonly kind?: LockKind | undefined;
+  /** For a lease, the client that has requested it, unless that is the client of its key's session. */
+  readonly creator?: ClientProfile | undefined;
+  /** For a lease, the client that has used it last, unless that is its creator. */
+  readonly user?: ClientProfile | undefined;
+  /** How long after the grant a lease was last used. */
+  readonly usedAfterMs?: number | undefined;
+  /** For a job, how its run has failed. */
+  readonly failure?: Ending | undefined;
+}
+
 /** Requests a lock. */
-export interface Acquire {
+export interface Acquire extends Notes {
   readonly session: SessionId;
   /** Increases with every acquire in the session. A repeated id marks a retry. */
   readonly request: number;

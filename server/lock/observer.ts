@@ -12,7 +12,7 @@ import type { Mode } from "../../client/protocol/modes.ts";
 import type { Acquire, Convert, Ending } from "./commands.ts";
 import { type Conversion, type LockRequest, requestOf, type Waiter } from "./request.ts";
 
-export type RefusedCommand = Pick<Acquire, "names" | "mode"> | Convert;
+export type RefusedCommand = Pick<Acquire, "names" | "mode" | "kind"> | Convert;
 
 /** Every waiter that is passed to another method is eventually passed to `onEnd` or `onConvert`. */
 export interface TableObserver {
@@ -30,6 +30,8 @@ export interface TableObserver {
   onConvert?(lock: LockRequest, mode: Mode, conversion?: Conversion): void;
   /** A lease is about to get the tokens of a new attempt. */
   onAttempt?(lock: LockRequest): void;
+  /** Another client has used a lease. */
+  onPassed?(lock: LockRequest): void;
   /** A lock is about to end, or a request has failed. */
   onEnd?(waiter: Waiter, ending: Ending): void;
   /** Follows `onEnd` if the holder has lost the lock. */
@@ -70,6 +72,10 @@ export class Observers implements TableObserver {
     for (const observer of this.#all) observer.onAttempt?.(lock);
   }
 
+  onPassed(lock: LockRequest): void {
+    for (const observer of this.#all) observer.onPassed?.(lock);
+  }
+
   onEnd(waiter: Waiter, ending: Ending): void {
     for (const observer of this.#all) observer.onEnd?.(waiter, ending);
     if (ending === RELEASED || waiter.state !== "held" || !LOSS_OUTCOMES.includes(ending.outcome)) return;
@@ -86,7 +92,7 @@ const ENDINGS: Partial<Record<Fault["code"], Ending>> = {
   BUSY: { outcome: "busy" },
   TIMEOUT: { outcome: "timed-out" },
   DEADLOCK: { outcome: "deadlock" },
-  SUPERSEDED: { outcome: "superseded" },
+  SUPERSEDED: { outcome: "replaced", why: "superseded by a newer request" },
   CANCELLED,
   DRAINING: SERVER_STOPPED,
 };

@@ -16,7 +16,7 @@
  *
  * @module
  */
-import type { ClientProfile, ValueBlock } from "../../client/protocol/messages.ts";
+import type { ClientProfile, LockKind, ValueBlock } from "../../client/protocol/messages.ts";
 import { CONFLICTS, type Mode, MODE_BIT, MODES } from "../../client/protocol/modes.ts";
 import { assert } from "../runtime/assert.ts";
 import { ChurnMap } from "../runtime/churn_map.ts";
@@ -118,6 +118,21 @@ export class LockRequest implements Timed {
   /** Whether the holder is gone, and the lock only remains for its minimum hold. */
   get isKept(): boolean {
     return this.session.isKept;
+  }
+
+  /** Undefined for an ordinary lock. */
+  get kind(): LockKind | undefined {
+    return this.command.kind ?? (this.session.isConnectionless ? "lease" : undefined);
+  }
+
+  /** The client that has made the request. */
+  get creator(): ClientProfile | undefined {
+    return this.command.creator ?? this.session.client;
+  }
+
+  /** The client that has used the lock last. Only a lease can pass from one client to another. */
+  get client(): ClientProfile | undefined {
+    return this.command.user ?? this.creator;
   }
 
   /** The owner for deadlock detection. */

@@ -145,12 +145,12 @@ export class Responder {
 
   /** Describes the first holder or waiter that blocks a request, for the history. */
   firstBlocker(waiter: Waiter): HistoryBlocker | undefined {
-    for (const { request: { session, command }, resource, token } of blockersOf(waiter)) {
+    for (const { request: { session, command, client }, resource, token } of blockersOf(waiter)) {
       const name = pathAt(command, resource.name) ?? withoutSlot(resource.name);
       return {
         name,
         session: session.publicId,
-        client: session.client,
+        client,
         token: token || undefined,
       };
     }
@@ -188,14 +188,15 @@ export class Responder {
   }
 
   /** Notifies the holder that its lock was lost. `entry` identifies the name that caused the loss. */
-  lost(entry: QueueEntry, reason: LossReason, why?: string): void {
+  lost(entry: QueueEntry, reason: LossReason, why?: string, isPlanned = false): void {
     const { request } = entry;
     const { session, id, command } = request;
     const { resource, token } = command.paths ? request.entry : entry;
     const name = withoutSlot(resource.name);
     const loss = { type: "lost", session: session.id, lock: id, name, token, reason } as const;
     this.#emit(why === undefined ? loss : { ...loss, why });
-    this.publish(reason === "broken" ? "broken" : "lost", request, why ?? reason);
+    if (isPlanned) this.publish("released", request);
+    else this.publish(reason === "broken" ? "broken" : "lost", request, why ?? reason);
   }
 
   /** Publishes a `gave-up` event, provided that watches have seen the request waiting. */
@@ -245,7 +246,8 @@ export function partyOf(
   epochMs: number,
 ): Party {
   const { request, resource } = entry;
-  const { session, id, command: { owner, reason, labels, take, priority }, conversion } = request;
+  const { session, id, kind, client, creator, conversion } = request;
+  const { owner, reason, labels, take, priority, user, usedAfterMs = 0 } = request.command;
   const path = pathAt(request.command, resource.name);
   // For a path lock, report the mode and token of the path itself, not those of an ancestor.
   const { mode, token } = path === undefined
@@ -254,13 +256,17 @@ export function partyOf(
   const expires = wallTime(request.endsMs, epochMs);
   const isAtMaxHold = expires !== undefined && request.endsMs === maxHoldEndMs(request);
   const keptUntil = token > 0 ? keptUntilOf(request, epochMs) : undefined;
+  const isHeldLease = token > 0 && session.isConnectionless;
   return {
     session: session.publicId,
     request: id,
     mode,
     since: Math.round(epochMs + request.sinceMs),
     ...(token > 0 ? { token } : {}),
-    ...(session.client ? { client: session.client } : {}),
+    ...(kind ? { kind } : {}),
+    ...(client ? { client } : {}),
+    ...(isHeldLease ? { usedAt: Math.round(epochMs + request.sinceMs + usedAfterMs) } : {}),
+    ...(user && creator ? { creator } : {}),
     ...(owner === undefined ? {} : { owner }),
     ...(reason === undefined ? {} : { reason }),
     ...(labels ? { labels } : {}),

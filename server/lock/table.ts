@@ -12,6 +12,7 @@
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { CancelledState, ClientProfile, LossReason } from "../../client/protocol/messages.ts";
 import { covers, type Mode, MODE_BIT } from "../../client/protocol/modes.ts";
+import { isSameClient } from "../../client/protocol/text.ts";
 import { assert } from "../runtime/assert.ts";
 import { Deadlines, type Timers } from "../runtime/deadlines.ts";
 import { take } from "../runtime/portable.ts";
@@ -39,6 +40,7 @@ import {
   type Ending,
   type LockCommand,
   type LockEvent,
+  type Notes,
   type Release,
   type Renew,
   type SessionId,
@@ -447,6 +449,20 @@ export class LockTable {
     if (!renewal.changesNothing) this.#changeLifetime(held, renewal, now);
     this.#raiseVersion(held);
     this.#emit(renewed(renewal, held, { now, epochMs: this.#epochMs() }));
+  }
+
+  /** Changes what the tools show about a held lock. */
+  annotate(held: LockRequest, notes: Notes): void {
+    held.command = { ...held.command, ...notes };
+    this.#journal?.change(held);
+  }
+
+  /** Notes that a client has used a lease. */
+  noteUse(held: LockRequest, client: ClientProfile | undefined, now: number): void {
+    const hasPassed = !isSameClient(client, held.client);
+    const user = isSameClient(client, held.creator) ? undefined : client ?? {};
+    this.annotate(held, { user, usedAfterMs: Math.round(now - held.sinceMs) });
+    if (hasPassed) this.#observers.onPassed(held);
   }
 
   /** Gives a lock new tokens. It stays held throughout, so no waiter gets in [P-152]. */
@@ -905,6 +921,8 @@ export class LockTable {
       owner: undefined,
       yieldNotice: undefined,
       ttlMs: undefined,
+      kind: ended.kind,
+      failure: undefined,
     };
     const kept = new LockRequest(session, command, arrival, sinceMs);
     kept.state = "held";
@@ -962,12 +980,10 @@ export class LockTable {
     reason: LossReason,
     cause?: Omit<Ending, "outcome">,
   ): void {
-    const ending: Ending = reason === "store" || reason === "session"
-      ? { outcome: "failed", why: "its lock file was deleted, or locked by another program" }
-      : { outcome: reason, ...cause };
     for (const entry of entries) {
+      const ending = endingOfLoss(entry.request, reason, cause);
       this.#end(entry.request, ending);
-      this.#responder.lost(entry, reason, cause?.why);
+      this.#responder.lost(entry, reason, cause?.why, ending.outcome === "elapsed");
       if (entry.request.isKept) this.endSession(entry.request.session.id, now);
     }
     for (const resource of resourcesOfAll(entries.map(({ request }) => request))) {
@@ -1201,4 +1217,13 @@ function hasEnough(request: LockRequest, isFree: (entry: QueueEntry) => boolean)
   if (last && !isFree(last)) return false;
   request.blockedAt = entries.findIndex((entry) => !isFree(entry));
   return request.blockedAt < 0;
+}
+
+function endingOfLoss(lock: LockRequest, reason: LossReason, cause?: Omit<Ending, "outcome">): Ending {
+  if (reason === "store" || reason === "session") {
+    return { outcome: "revoked", why: "its lock file was deleted, or locked by another program" };
+  }
+  // A lock that could not have been released any earlier is meant to expire. Its times are rounded.
+  const isPlanned = reason !== "broken" && lock.kind !== "job" && minimumHoldEndMs(lock) > lock.endsMs - 2;
+  return isPlanned ? { outcome: "elapsed" } : { outcome: reason, ...cause };
 }

@@ -4,7 +4,7 @@
  * @module
  */
 import type { ErrorCode, Fault } from "../../client/protocol/codes.ts";
-import type { LossReason } from "../../client/protocol/messages.ts";
+import type { LockKind, LossReason } from "../../client/protocol/messages.ts";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { ERRNO, lockRefused } from "../../ffi/errno.ts";
 import type { FileStatus, LockFileCalls, LockType, OpenMode } from "../../ffi/file_calls.ts";
@@ -49,7 +49,7 @@ const RESULT_OF_OUTCOME: Readonly<Partial<Record<Ending["outcome"], Result>>> = 
   "timed-out": "timeout",
   "busy": "busy",
   "cancelled": "cancelled",
-  "superseded": "superseded",
+  "replaced": "superseded",
   "deadlock": "deadlock",
   "server-stopped": "draining",
 };
@@ -60,11 +60,11 @@ export function resultOfWait({ outcome, why }: Ending): Result {
   return RESULT_OF_OUTCOME[outcome] ?? "session_ended";
 }
 
-/** Returns why a lock was lost, or undefined if it was released. */
+/** Returns why a lock was lost, or undefined if its holder has given it up. */
 export function lossOf({ outcome }: Ending): LossReason | undefined {
-  if (outcome === "released") return undefined;
+  if (outcome === "released" || outcome === "closed" || outcome === "elapsed") return undefined;
   if (outcome === "broken" || outcome === "expired" || outcome === "max-hold") return outcome;
-  return outcome === "failed" ? "store" : "session";
+  return outcome === "revoked" ? "store" : "session";
 }
 
 /** Histogram bucket bounds for wait and hold times, in seconds. */
@@ -74,13 +74,17 @@ const HOLD_BOUNDS = [0.001, 0.01, 0.1, 0.5, 1, 5, 10, 30, 60, 300, 1_800, 3_600,
 const MODE_INDEX = Object.fromEntries(MODES.map((mode, index) => [mode, index])) as Record<Mode, number>;
 const MODE_COUNT = MODES.length;
 
-/** One combination of the `mode` and `class` labels. */
+/** The values of the `kind` label, which ordinary locks do not have. */
+export const KINDS = [undefined, "lease", "job", "leader"] as const;
+
+/** One combination of the `mode`, `class` and `kind` labels. The modes of a class and kind are adjacent. */
 export interface Cell {
   readonly mode: Mode;
   readonly className: string;
+  readonly kind: LockKind | undefined;
 }
 
-/** How many locks or waits there are in each cell, and the age of the oldest in each class. */
+/** How many locks or waits there are in each cell, and the age of the oldest. */
 export interface Census {
   readonly counts: number[];
   readonly oldestMs: number[];
@@ -95,14 +99,10 @@ export class LockCounters implements TableObserver {
   readonly waits = new Histogram(WAIT_BOUNDS);
   /** Time from grant to release or loss, in the cell of the lock's final mode. */
   readonly holds = new Histogram(HOLD_BOUNDS);
-  /** Locks that ended without a release, by reason. */
-  readonly losses: Record<LossReason, number> = {
-    store: 0,
-    broken: 0,
-    expired: 0,
-    "max-hold": 0,
-    session: 0,
-  };
+  /** Locks that ended without a release, by reason, for each of {@link KINDS}. */
+  readonly losses = KINDS.map((): Record<LossReason, number> => {
+    return { store: 0, broken: 0, expired: 0, "max-hold": 0, session: 0 };
+  });
   /** Number of conversions, by result. */
   readonly conversions = byResult(() => 0);
   /** All cells, in the order of their indices. */
@@ -114,13 +114,10 @@ export class LockCounters implements TableObserver {
   constructor(clock: Clock, classes: NameClasses = new NameClasses([])) {
     this.#clock = clock;
     this.#classes = classes;
-    this.cells = classes.names.flatMap((className) => MODES.map((mode) => ({ mode, className })));
+    this.cells = classes.names.flatMap((className) =>
+      KINDS.flatMap((kind) => MODES.map((mode) => ({ mode, className, kind })))
+    );
     this.#results = byResult(() => new Float64Array(this.cells.length));
-  }
-
-  /** All classes, in the order of their indices. */
-  get classNames(): readonly string[] {
-    return this.#classes.names;
   }
 
   /** Returns how many acquires in a cell had the given result. */
@@ -134,30 +131,30 @@ export class LockCounters implements TableObserver {
 
   /** Counts the current locks and waits, which include conversions. */
   census(requests: Iterable<LockRequest>): { readonly held: Census; readonly waiting: Census } {
-    const empty = () => ({ counts: this.cells.map(() => 0), oldestMs: this.classNames.map(() => 0) });
+    const empty = () => ({ counts: this.cells.map(() => 0), oldestMs: this.cells.map(() => 0) });
     const [held, waiting] = [empty(), empty()];
     const now = this.#clock.now();
     const add = ({ counts, oldestMs }: Census, cell: number, sinceMs: number) => {
-      const classIndex = Math.floor(cell / MODE_COUNT);
       counts[cell]!++;
-      oldestMs[classIndex] = Math.max(oldestMs[classIndex]!, now - sinceMs);
+      oldestMs[cell] = Math.max(oldestMs[cell]!, now - sinceMs);
     };
-    for (const { command, entry, state, sinceMs, conversion, isKept } of requests) {
+    for (const { command, kind, entry, state, sinceMs, conversion, isKept } of requests) {
       if (isKept) continue;
-      add(state === "held" ? held : waiting, this.#cellOf(command, entry.mode), sinceMs);
-      if (conversion) add(waiting, this.#cellOf(command, conversion.mode), conversion.sinceMs);
+      add(state === "held" ? held : waiting, this.#cellOf(command, kind, entry.mode), sinceMs);
+      if (conversion) add(waiting, this.#cellOf(command, kind, conversion.mode), conversion.sinceMs);
     }
     return { held, waiting };
   }
 
   onRefused(command: RefusedCommand, { code }: Fault): void {
-    if ("names" in command) this.#results[resultOf(code)][this.#cellOf(command, command.mode)]!++;
-    else this.conversions[resultOf(code)]++;
+    if ("names" in command) {
+      this.#results[resultOf(code)][this.#cellOf(command, command.kind, command.mode)]!++;
+    } else this.conversions[resultOf(code)]++;
   }
 
-  onGrant({ command, isKept }: LockRequest, waitedMs: number): void {
+  onGrant({ command, kind, isKept }: LockRequest, waitedMs: number): void {
     if (isKept) return;
-    const cell = this.#cellOf(command, command.mode);
+    const cell = this.#cellOf(command, kind, command.mode);
     this.#results.granted[cell]!++;
     this.waits.record(cell, waitedMs / 1_000);
   }
@@ -171,16 +168,16 @@ export class LockCounters implements TableObserver {
       this.conversions[resultOfWait(ending)]++;
       return;
     }
-    const { command, entry, state, sinceMs, isKept } = waiter;
-    if (state !== "held") this.#results[resultOfWait(ending)][this.#cellOf(command, command.mode)]!++;
+    const { command, kind, entry, state, sinceMs, isKept } = waiter;
+    if (state !== "held") this.#results[resultOfWait(ending)][this.#cellOf(command, kind, command.mode)]!++;
     if (state !== "held" || isKept) return;
-    this.holds.record(this.#cellOf(command, entry.mode), (this.#clock.now() - sinceMs) / 1_000);
+    this.holds.record(this.#cellOf(command, kind, entry.mode), (this.#clock.now() - sinceMs) / 1_000);
     const loss = lossOf(ending);
-    if (loss) this.losses[loss]++;
+    if (loss) this.losses[KINDS.indexOf(kind)]![loss]++;
   }
 
-  #cellOf({ names }: Pick<Acquire, "names">, mode: Mode): number {
-    return this.#classes.of(names[0]!) * MODE_COUNT + MODE_INDEX[mode];
+  #cellOf({ names }: Pick<Acquire, "names">, kind: LockKind | undefined, mode: Mode): number {
+    return (this.#classes.of(names[0]!) * KINDS.length + KINDS.indexOf(kind)) * MODE_COUNT + MODE_INDEX[mode];
   }
 }
 

@@ -10,7 +10,7 @@
 import type { Guarantee, Health, Job } from "../../client/protocol/messages.ts";
 import { LIMIT_NAMES, type Limits } from "../runtime/limits.ts";
 import type { Sessions } from "../session/sessions.ts";
-import { type Histogram, type LockCounters, RESULTS, type StoreCounters } from "./counters.ts";
+import { type Histogram, KINDS, type LockCounters, RESULTS, type StoreCounters } from "./counters.ts";
 import { isUp } from "./health_report.ts";
 
 /** The content type of a `/metrics` response. */
@@ -126,7 +126,7 @@ function durations(name: string, help: string, read: (locks: LockCounters) => Hi
   return {
     name,
     type: "histogram",
-    labels: ["mode", "class"],
+    labels: ["mode", "class", "kind"],
     help,
     read({ locks }) {
       const distribution = read(locks);
@@ -244,35 +244,35 @@ export const METRICS: readonly Metric[] = [
   {
     name: "locks_held",
     type: "gauge",
-    labels: ["mode", "class"],
+    labels: ["mode", "class", "kind"],
     help: "Locks currently held. A lock on several names counts once, in the class of its first name.",
     read: ({ locks, census }) => byCell(locks, (cell) => census.held.counts[cell]!),
   },
   {
     name: "waiters",
     type: "gauge",
-    labels: ["mode", "class"],
+    labels: ["mode", "class", "kind"],
     help: "Waiting requests, including conversions.",
     read: ({ locks, census }) => byCell(locks, (cell) => census.waiting.counts[cell]!),
   },
   {
     name: "oldest_wait_seconds",
     type: "gauge",
-    labels: ["class"],
+    labels: ["class", "kind"],
     help: "Age of the oldest waiting request, or 0 if there is none.",
     read: (sources) => oldest(sources, "waiting"),
   },
   {
     name: "oldest_hold_seconds",
     type: "gauge",
-    labels: ["class"],
+    labels: ["class", "kind"],
     help: "Age of the oldest held lock, or 0 if there is none.",
     read: (sources) => oldest(sources, "held"),
   },
   {
     name: "acquires_total",
     type: "counter",
-    labels: ["mode", "class", "result"],
+    labels: ["mode", "class", "kind", "result"],
     help: `Acquire requests by result: ${RESULTS.join(", ")}.`,
     read: ({ locks }) =>
       RESULTS.flatMap((result) =>
@@ -289,12 +289,14 @@ export const METRICS: readonly Metric[] = [
     "Mode conversions, with the same results as acquire requests.",
     ({ locks }) => locks.conversions,
   ),
-  counters(
-    "losses_total",
-    "cause",
-    "Locks lost without a release, by cause: store, broken, expired, max-hold or session.",
-    ({ locks }) => locks.losses,
-  ),
+  {
+    name: "losses_total",
+    type: "counter",
+    labels: ["kind", "cause"],
+    help: "Locks lost without a release, by cause: store, broken, expired, max-hold or session.",
+    read: ({ locks }) =>
+      KINDS.flatMap((kind, index) => byLabel("cause", locks.losses[index]!, kind && { kind })),
+  },
   counter("breaks_total", "Successful break requests.", ({ sessions }) => sessions.counts.breaks),
   counters(
     "limit_refusals_total",
@@ -416,21 +418,24 @@ function byLabel(label: string, values: Readonly<Record<string, number>>, more: 
   return Object.entries(values).map(([key, value]) => ({ labels: { ...more, [label]: key }, value }));
 }
 
-/** Makes a sample for each mode and class. */
+/** Makes a sample for each cell. Only ordinary locks have series that are zero. */
 function byCell(locks: LockCounters, read: (cell: number) => number) {
-  return locks.cells.map((_, cell) => ({ labels: cellLabels(locks, cell), value: read(cell) }));
+  return locks.cells.map((_, cell) => ({ labels: cellLabels(locks, cell), value: read(cell) }))
+    .filter(({ labels, value }) => value > 0 || !labels.kind);
 }
 
 function oldest({ locks, census }: MetricSources, what: "waiting" | "held") {
-  return census[what].oldestMs.map((ms, index) => ({
-    labels: { class: locks.classNames[index] ?? "" },
-    value: ms / 1_000,
-  }));
+  const samples = byCell(locks, (cell) => census[what].oldestMs[cell]! / 1_000);
+  const groups = Map.groupBy(samples, ({ labels }) => `${labels.kind} ${labels.class}`);
+  return [...groups.values()].map((group) => {
+    const { mode: _mode, ...labels } = group[0]!.labels;
+    return { labels, value: Math.max(...group.map(({ value }) => value)) };
+  });
 }
 
 function cellLabels({ cells }: LockCounters, cell: number): Labels {
-  const { mode = "", className = "" } = cells[cell] ?? {};
-  return { mode, class: className };
+  const { mode, className, kind } = cells[cell]!;
+  return { mode, class: className, ...kind && { kind } };
 }
 
 /** Renders the current values of all metrics. */

@@ -3,6 +3,7 @@
  *
  * @module
  */
+import type { ClientProfile } from "../../client/protocol/messages.ts";
 import type { LockRequest } from "../lock/request.ts";
 import { assert } from "../runtime/assert.ts";
 import { deferred } from "../runtime/portable.ts";
@@ -83,13 +84,18 @@ export class AsyncSession implements SessionListener {
   }
 
   /**
-   * Applies the caller's current permissions to later commands, and to the pending request being retried, if
-   * any. The caller may have changed access keys since the session opened.
+   * Attributes later commands, and the pending request being retried if any, to this caller. It may be
+   * another client than the one that has opened the session, or have another access key.
    */
-  updateAccess(access: Access, repeated = 0): void {
-    if (this.#session) this.#session.access = access;
+  updateCaller({ access, client }: Caller, repeated = 0): void {
+    if (this.#session) Object.assign(this.#session, { access, sender: client });
     const pending = this.#pending.get(repeated);
     if (pending) pending.access = access;
+  }
+
+  /** The client that has opened the session. */
+  get client(): ClientProfile | undefined {
+    return this.#session?.client;
   }
 
   accessOf(request: number): Access | undefined {

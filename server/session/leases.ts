@@ -28,6 +28,7 @@ import { createHash } from "node:crypto";
 import { WAIT_MS_MAX } from "../../client/protocol/limits.ts";
 import type { Checked, Fenced, HeldLock, LeaseResponse, ValueBlock } from "../../client/protocol/messages.ts";
 import { covers, type Mode } from "../../client/protocol/modes.ts";
+import { isSameClient } from "../../client/protocol/text.ts";
 import { publicGrants } from "../lock/paths.ts";
 import type { LockRequest } from "../lock/request.ts";
 import { heldLock, toFenced } from "../lock/responses.ts";
@@ -208,7 +209,7 @@ export class Leases {
     const joined = original ? undefined : this.#findSame(sessionId, command);
     const lease = original ?? joined ??
       this.#begin(sessionId, command, { ...requester, idempotencyKey });
-    lease.session.updateAccess(requester.access, lease.request);
+    lease.session.updateCaller(requester, lease.request);
     await this.#awaitGrant(lease, requester, (original ?? joined) && command.wait);
     if (lease.state === "ended") throw lease.refusal ?? lease.session.closeError ?? notHeld(lease.id);
     const { ttl, atLeast, attempt } = command;
@@ -313,7 +314,7 @@ export class Leases {
   #lookUp(caller: KeyHolder, name: string | undefined): TrackedLease | undefined {
     const holder = this.#holders.get(this.#sessionIdOf(caller));
     if (!holder) return undefined;
-    holder.session.updateAccess(caller.access);
+    holder.session.updateCaller(caller);
     if (name !== undefined) return find(holder.leases.values(), (lease) => namesOf(lease).includes(name));
     if (holder.leases.size <= 1) return holder.leases.values().next().value;
     throw new Refusal({ code: "BAD_REQUEST", message: "This key has several leases. Specify the name." });
@@ -326,7 +327,7 @@ export class Leases {
     if (lease.sessionId !== this.#sessionIdOf(caller)) {
       throw new Refusal({ code: "DENIED", message: `The key does not match lock ${JSON.stringify(id)}.` });
     }
-    lease.session.updateAccess(caller.access);
+    lease.session.updateCaller(caller);
     lease.isPromised = true;
     return lease;
   }
@@ -523,7 +524,7 @@ export class Leases {
     const holder = this.#holders.get(sessionId) ??
       this.#addHolder(sessionId, AsyncSession.open(this.#options, requester, { sessionId }));
     const { session } = holder;
-    session.updateAccess(requester.access);
+    session.updateCaller(requester);
     if (!requester.isKeyNew) {
       // The key may have had earlier sessions. A late request with one of their lease ids must find nothing.
       const wallMs = Math.floor(this.#options.sessions.clock.wallMs());
@@ -541,7 +542,8 @@ export class Leases {
     lease.idempotencyKey = idempotencyKey;
     if (idempotencyKey) this.#idempotencyKeys.begin(idempotencyKey, fingerprintOf(sessionId, command), lease);
     const isKeyGenerated = requester.isKeyGenerated || requester.isKeyNew || undefined;
-    const granted = session.execute("granted", { ...command, isKeyGenerated }, ({ fenced }) => {
+    const creator = isSameClient(requester.client, session.client) ? undefined : requester.client;
+    const granted = session.execute("granted", { ...command, isKeyGenerated, creator }, ({ fenced }) => {
       lease.state = "held";
       lease.fenced = fenced;
       lease.value = fenced[0].value;

@@ -36,7 +36,7 @@ type SessionlessOperation =
 /** A validated request that a session can execute, from any API. Leases use some more fields. */
 export type Command =
   | Exclude<CheckedRequest, { readonly op: SessionlessOperation | "acquire" | "renew" }>
-  | Checked<"acquire"> & Pick<Acquire, "isKeyGenerated">
+  | Checked<"acquire"> & Pick<Acquire, "isKeyGenerated" | "creator">
   | Checked<"renew"> & Pick<Renew, "limitMs" | "extendsOnly" | "changesNothing" | "attempt">;
 
 /** The response to a request that does not concern the lock table. */
@@ -125,6 +125,10 @@ export class Session implements Timed, Caller {
   endReason: string | undefined = undefined;
   /** The client's permissions. */
   access: Access;
+  /** For a session of leases, the client that has sent the current request. */
+  sender: ClientProfile | undefined;
+  /** Why the session last lost its connection. */
+  detachCause: "silent" | "disconnected" = "disconnected";
   /** Receives the session's effects. Only set while the session is open. */
   listener: SessionListener | undefined;
   /** The transport of the current or most recent connection. */
@@ -306,6 +310,8 @@ export interface SessionListener {
   readonly forwarding?: Forwarding | undefined;
   /** When the client last sent something. Absent if the grace period counts from the disconnect. */
   readonly lastHeardMs?: number | undefined;
+  /** Set if the connection was closed because the client had stopped sending. */
+  readonly hasTimedOut?: boolean;
   /** The size of the output buffer. Absent in protocols without watches. */
   readonly unsentBytes?: number;
   /** Returns the permissions of a pending request. Absent if all requests use those of the session. */

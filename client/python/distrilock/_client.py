@@ -218,7 +218,7 @@ class BaseClient(Generic[LockT]):
         failures, warn_at = 0, -math.inf
         while not self._is_closed:
             try:
-                return (yield from self._acquire(name, taken, **options))
+                return (yield from self._acquire(name, taken, kind="leader", **options))
             except LockError as error:
                 if error.code in _PERMANENT_CODES or is_interrupt(error):
                     raise

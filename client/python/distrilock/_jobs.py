@@ -52,8 +52,9 @@ class JobCall:
         """Returns whether a failed wait for the lock only means that the period has ended."""
         return self._waits_for_period and not is_interrupt(error)
 
-    def limit_wait(self, send: Callable[[str, Message], Steps[Message]], options: OnceOptions) -> Steps[None]:
-        """Sets a default `wait` that ends with the period, so that callers do not pile up behind a slow run."""
+    def prepare(self, send: Callable[[str, Message], Steps[Message]], options: OnceOptions) -> Steps[None]:
+        """Completes the lock's options. The default `wait` ends with the period, so that callers do not pile up."""
+        options["kind"] = "job"
         if options.get("wait") is not None or self._params["force"]:
             return
         try:

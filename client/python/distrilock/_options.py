@@ -57,6 +57,7 @@ class OnceOptions(HoldOptions, _WaitOptions, total=False):
     """Options for waiting for a lock, which `once` also accepts."""
 
     ttl: Optional[Duration]  # the lock expires this long after its last renewal; renewed automatically
+    kind: str  # shows the lock as that of a "job" or a "leader" in the tools; `once` and `lead` set it
 
 
 class AcquireOptions(OnceOptions, _LockOptions, total=False):

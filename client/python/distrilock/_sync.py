@@ -266,7 +266,7 @@ class Client(BaseClient[Lock]):
             schedule=schedule, every=every, tz=tz, attempts=attempts, start_next=start_next, capture=capture,
             force=force,
         )
-        run(job.limit_wait(self._request, options))
+        run(job.prepare(self._request, options))
         with contextlib.ExitStack() as stack:
             try:
                 lock = stack.enter_context(self.lock(name, reentrant=False, **options))

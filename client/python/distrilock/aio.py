@@ -256,7 +256,7 @@ class Client(BaseClient[Lock]):
             schedule=schedule, every=every, tz=tz, attempts=attempts, start_next=start_next, capture=capture,
             force=force,
         )
-        await _run(job.limit_wait(self._request, options))
+        await _run(job.prepare(self._request, options))
         async with contextlib.AsyncExitStack() as stack:
             try:
                 lock = await stack.enter_async_context(self.lock(name, reentrant=False, **options))

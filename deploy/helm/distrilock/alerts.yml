@@ -83,7 +83,7 @@ groups:
 
       # Only covers the classes in --metric-classes, because long waits are normal for standby hosts.
       - alert: DistrilockOldestWait
-        expr: max by (instance, class) (distrilock_oldest_wait_seconds{class!="other"}) > 300
+        expr: max by (instance, class) (distrilock_oldest_wait_seconds{class!="other",kind!~"job|leader"}) > 300
         for: 1m
         labels: { severity: ticket }
         annotations:

@@ -120,7 +120,7 @@ export class ProxiedHandler implements ProtocolHandler, SessionListener {
   #bye(id: string): void {
     const session = this.#sessions.find(id);
     const listener = session?.listener;
-    if (session) this.#sessions.end(session, { outcome: "died", why: "disconnected" });
+    if (session) this.#sessions.end(session, { outcome: "disconnected" });
     this.#send({ op: "ended" });
     listener?.disconnect();
     this.disconnect();

@@ -259,6 +259,13 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     response: "Ranking",
     refusals: ["UNSUPPORTED", ...STORE],
   }),
+  operation("getOverview", "GET /v1/overview", {
+    summary: "Count holds, waits and losses over time",
+    description: "Returns at most `limit` intervals. The default range is the last 24 hours.",
+    parameters: ["pattern", "since", "until", "limit"],
+    response: "Overview",
+    refusals: ["UNSUPPORTED", ...STORE],
+  }),
   operation("breakLock", "POST /v1/break", {
     summary: "Break a lock",
     description:
@@ -463,6 +470,7 @@ const REQUEST_TYPES: Schemas = {
   minimumHold: { ...DURATION, ...MS_OR_STRING, minimum: 0 },
   period: { ...DURATION, ...MS_OR_STRING },
   priority: { type: "integer", minimum: -PRIORITY_MAX, maximum: PRIORITY_MAX },
+  declaredKind: { enum: ["job", "leader"] },
   owner: { type: "string", minLength: 1, maxLength: WORD_BYTES_MAX },
   text: { type: "string", maxLength: TEXT_BYTES_MAX },
   reason: ref("Reason"),
@@ -509,6 +517,7 @@ const RESPONSE_TYPES: Schemas = {
   etcdRole: { enum: ["leader", "follower", "voter", "learner", "down"] },
   jobStatus: { enum: ["ok", "running", "failed", "overdue", "paused", "postdated"] },
   skipReason: { enum: ["succeeded", "exhausted", "missed", "deferred", "paused", "postdated"] },
+  kind: { enum: ["lease", "job", "leader"] },
   historyOutcome: { enum: Object.keys(HISTORY_OUTCOMES) },
   periodState: { enum: ["running", "stopped", "crashed", "unknown"] },
   connection: { enum: ["connected", "detached"] },
@@ -677,6 +686,7 @@ const { properties: ACQUIRE } = body("acquire", {
   atLeast: "Minimum hold in milliseconds, even after a release. At most the server's graceMsMax.",
   priority: "Pass the waiters with a lower priority. Default: 0.",
   supersede: "Cancel your earlier waiting requests for the same names that also set this",
+  kind: "Show the lock as that of a job or a leader, whose waiters are no sign of contention",
 });
 
 const PERIOD_DESCRIPTIONS = {
@@ -768,6 +778,7 @@ const SCHEMAS: Schemas = {
   Explanation: response(OPERATIONS.explain.response),
   History: response(OPERATIONS.history.response),
   Ranking: response(OPERATIONS.top.response),
+  Overview: response(OPERATIONS.overview.response),
   BreakResponse: response(OPERATIONS.break.response),
   SessionList: response(OPERATIONS.sessions.response),
   KickResponse: open({ session: TEXT }),

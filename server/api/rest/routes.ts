@@ -95,6 +95,7 @@ const WITH_QUERY = [
   "/v1/events",
   "/v1/explain",
   "/v1/history",
+  "/v1/overview",
   "/v1/jobs",
   "/v1/jobs/pause",
   "/v1/jobs/resume",
@@ -204,6 +205,7 @@ function callRoutes({ dispatcher, leases, statistics }: HttpContext): Routes {
   const typedInHistory = ["since", "until", "limit", "token", "granted", "notable"];
   return {
     "GET /v1/history": fromQuery("history", ...typedInHistory),
+    "GET /v1/overview": fromQuery("overview", ...typedInHistory),
     "GET /v1/top": fromQuery("top", ...typedInHistory),
     "POST /v1/locks/:lock/start": async (request) =>
       json(await asHolder(request, "startJob", findById(request, leases))),

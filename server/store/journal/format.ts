@@ -113,6 +113,11 @@ const COMMAND_FIELDS = fieldsOf<SavedRequest["command"]>({
   supersedes: 0,
   isKeyGenerated: 0,
   attempt: 0,
+  kind: 0,
+  creator: 0,
+  user: 0,
+  usedAfterMs: 0,
+  failure: 0,
 });
 
 /**
