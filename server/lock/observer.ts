@@ -80,6 +80,10 @@ export class Observers implements TableObserver {
 export const RELEASED: Ending = { outcome: "released" };
 export const CLOSED: Ending = { outcome: "closed" };
 export const SERVER_STOPPED: Ending = { outcome: "server-stopped" };
+export const REVOKED: Ending = {
+  outcome: "failed",
+  why: "its lock file was deleted, or locked by another program",
+};
 export const CANCELLED: Ending = { outcome: "cancelled" };
 
 const ENDINGS: Partial<Record<Fault["code"], Ending>> = {

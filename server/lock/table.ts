@@ -55,6 +55,7 @@ import {
   Observers,
   type RefusedCommand,
   RELEASED,
+  REVOKED,
   type TableObserver,
 } from "./observer.ts";
 import { modeAt, sortNames } from "./paths.ts";
@@ -572,9 +573,18 @@ export class LockTable {
     this.retry(name, now);
   }
 
-  /** Revokes one lock, because the admission of its `entry` has lapsed. */
+  /**
+   * Revokes one lock, because the admission of its `entry` has lapsed. Its holder may learn that a grace
+   * period later, so the lock is kept for that long, like a minimum hold.
+   */
   loseEntry(entry: QueueEntry, now: number): void {
-    this.#lose([entry], now, "store");
+    const { request: lock } = entry;
+    this.#end(lock, REVOKED);
+    this.#responder.lost(entry, "store");
+    const atLeastMs = Math.ceil(Math.max(lock.session.graceMs, minimumHoldEndMs(lock) - now));
+    lock.command = { ...lock.command, atLeastMs, atLeastFromMs: Math.ceil(now - lock.sinceMs) };
+    if (atLeastMs > 0) this.#keep(lock, now);
+    for (const { resource } of lock.entries) this.#reevaluate(resource, now);
   }
 
   /** Refuses the try-locks, and announces the other waits, that their lock files have not let through. */
@@ -963,7 +973,7 @@ export class LockTable {
     cause?: Omit<Ending, "outcome">,
   ): void {
     const ending: Ending = reason === "store" || reason === "session"
-      ? { outcome: "failed", why: "its lock file was deleted, or locked by another program" }
+      ? REVOKED
       : { outcome: reason, ...cause };
     for (const entry of entries) {
       this.#end(entry.request, ending);

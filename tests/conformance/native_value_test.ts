@@ -73,6 +73,20 @@ rule(
 );
 
 rule(
+  "[I-12] [P-58] a lock that verify has revoked does not pass on while its holder may be unaware",
+  async ({ connect, directory }) => {
+    const [peer, rival] = [await connect({ hello: false }), await connect()];
+    await peer.request({ id: 1, op: "hello", version: 1, grace: 30_000 });
+    await peer.request({ id: 2, op: "acquire", name: "a" });
+    Deno.renameSync(`${directory}/a.lck`, `${directory}/elsewhere`);
+    equal((await peer.request({ id: 3, op: "verify", lock: 2 })).error.code, "NOT_HELD");
+    const { error } = await rival.request({ id: 2, op: "acquire", name: "a", wait: 0 });
+    equal(Math.round((error.blockedBy[0].expires - Date.now()) / 10_000), 3);
+  },
+  { requires: "lock files" },
+);
+
+rule(
   "[P-58] verify succeeds in every mode, with other holders and after a conversion",
   async ({ connect }) => {
     const peer = await connect();

@@ -383,7 +383,7 @@ for (const [what, damage] of Object.entries(DAMAGE)) {
     await using cluster = new TestCluster();
     const { etcd } = cluster;
     const old = await cluster.start();
-    const intact = await old.rest.acquire({ name: "intact" });
+    await old.rest.acquire({ name: "intact" });
     const { token } = await old.rest.acquire({ name: "damaged" });
     await old.daemon.stop();
     // An intact journal needs no repair. Then damage the head, or the chunk with the second lock.
@@ -397,7 +397,7 @@ for (const [what, damage] of Object.entries(DAMAGE)) {
     await eventually("the daemon is ready", async () => (await rest.request("GET /readyz")).status === 200);
     await endPause(url);
     ok((await rest.acquire({ name: "new" })).token > token);
-    await rest.release(intact);
+    equal((await rest.request("POST /v1/locks", { body: { name: "intact" } })).status, 423);
   });
 }
 
@@ -435,7 +435,7 @@ Deno.test("[I-21] a repair keeps the locks that the active daemon grants meanwhi
     "the daemon has restored the journal",
     () => cluster.log.filter(({ event }) => event === "cluster.active")[1],
   );
-  await rest.release(late!);
+  equal((await rest.request("GET /v1/who?name=late")).body.heldCount, 1);
 });
 
 Deno.test("[P-84] revoking a key ends its sessions after a takeover too", async () => {
