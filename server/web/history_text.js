@@ -14,20 +14,24 @@ const OUTCOMES = {
   "released": "released",
   "converted": "converted",
   "closed": "session closed",
+  "elapsed": "minimum hold elapsed",
   "expired": "expired",
-  "max-hold": "exceeded maxHold",
-  "died": "client died",
+  "max-hold": "timed out at maxHold",
+  "silent": "client went silent",
+  "disconnected": "client disconnected",
   "broken": "broken",
   "kicked": "session terminated",
+  "revoked": "revoked",
   "server-stopped": "server stopped",
+  "unknown": "unknown after a server failure",
   "busy": "busy",
   "timed-out": "timed out",
   "deadlock": "deadlock",
   "cancelled": "cancelled",
-  "superseded": "superseded",
+  "replaced": "replaced",
   "failed": "failed",
 };
-const HARMLESS = ["held", "waiting", "released", "converted", "closed", "busy", "cancelled", "superseded"];
+const HARMLESS = ["held", "waiting", "released", "converted", "closed", "busy", "cancelled", "replaced", "elapsed"];
 
 /**
  * Whether a holder lost its lock, or a wait failed.
