@@ -1231,7 +1231,8 @@ function hasEnough(request: LockRequest, isFree: (entry: QueueEntry) => boolean)
 
 function endingOfLoss(lock: LockRequest, reason: LossReason, cause?: Omit<Ending, "outcome">): Ending {
   if (reason === "store" || reason === "session") return REVOKED;
-  // A lock that could not have been released any earlier is meant to expire. Its times are rounded.
-  const isPlanned = reason !== "broken" && lock.kind !== "job" && minimumHoldEndMs(lock) > lock.endsMs - 2;
+  // A lock that could not have ended any earlier is meant to expire. A client may have renewed a slow grant.
+  const isPlanned = reason !== "broken" && lock.kind !== "job" &&
+    lock.endsMs - minimumHoldEndMs(lock) < 1_000;
   return isPlanned ? { outcome: "elapsed" } : { outcome: reason, ...cause };
 }

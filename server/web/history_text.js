@@ -31,7 +31,17 @@ const OUTCOMES = {
   "replaced": "replaced",
   "failed": "failed",
 };
-const HARMLESS = ["held", "waiting", "released", "converted", "closed", "busy", "cancelled", "replaced", "elapsed"];
+const HARMLESS = [
+  "held",
+  "waiting",
+  "released",
+  "converted",
+  "closed",
+  "busy",
+  "cancelled",
+  "replaced",
+  "elapsed",
+];
 
 /**
  * Whether a holder lost its lock, or a wait failed.

@@ -17,6 +17,8 @@ const QUERIES: Readonly<Record<string, Partial<Query>>> = {
   "That name, by token": { name: "hot", token: START_MS + 1_000 },
   "A group with half of all entries": { name: "order/*" },
   "`top` of all entries": { op: "top" },
+  "`top` of that group": { op: "top", name: "order/*" },
+  "An overview of all entries": { op: "overview", since: START_MS, stepMs: 10_000 },
 };
 
 /** Fills a database in `directory`, and returns a table of median query times. */

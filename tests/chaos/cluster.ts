@@ -213,7 +213,11 @@ export class Cluster {
       );
       const proxies = this.#daemonPorts.filter((other) => other.name !== name)
         .map((other) => [other.peerPort, network.route(name, other.name, other.peerPort)]);
-      const flags = [`--etcd=${endpoints}`, `--peer-address=${LOOPBACK}:${peerPort}`];
+      const flags = [
+        `--etcd=${endpoints}`,
+        `--peer-address=${LOOPBACK}:${peerPort}`,
+        `--history-directory=${this.directory}/${name}-history`,
+      ];
       return new Node(this, name, [...deno, `--preload=${REDIRECT}`, ...serve, ...flags], {
         CHAOS_PROXIES: JSON.stringify(Object.fromEntries(proxies)),
       });

@@ -6,7 +6,7 @@
  *
  * @module
  */
-import { connect, LockError } from "../../client/mod.ts";
+import { connect, LockError, LockLostError } from "../../client/mod.ts";
 import { MODES } from "../../client/protocol/modes.ts";
 import {
   Checker,
@@ -18,6 +18,7 @@ import {
 import { type Deployment, type HttpOptions, type HttpResult, Random } from "../support/model/environment.ts";
 import { Application, type Feature, NAMES } from "../support/model/workload.ts";
 import type { Ports, Store } from "./cluster.ts";
+import { compareHistory, readHistory, type Sighting } from "./history_check.ts";
 import { LOOPBACK } from "./network.ts";
 import type { RealWorld } from "./world.ts";
 
@@ -51,6 +52,8 @@ export class Load {
   grants = 0;
   /** Locks that were lost, other than by the workload's own breaks, kicks and time limits. */
   lost = 0;
+  /** By name and token. */
+  readonly sightings = new Map<string, Sighting>();
   #httpRequests = 0;
   readonly #slowCheckers: Checker[] = [];
   readonly #applications: Application[] = [];
@@ -116,6 +119,17 @@ export class Load {
     }
   }
 
+  /** Compares the history with what the applications saw, and returns how many entries it has. */
+  async checkHistory(): Promise<number> {
+    await using client = await connect(urlsOf(this.options.routes[0]!, 0), { grace: 0 });
+    const history = await readHistory(client, `${PREFIX}*`);
+    for (const gap of history.gaps) this.world.log(`The history declares ${JSON.stringify(gap)}`);
+    for (const difference of compareHistory(this.sightings.values(), history)) {
+      this.world.check(false, `[P-134] In the history, ${difference}`);
+    }
+    return history.entries.length;
+  }
+
   #deployment(prefix: string, route: readonly Ports[]): Deployment {
     const { world, options: { store } } = this;
     return {
@@ -166,8 +180,44 @@ class CountingChecker extends Checker {
     const { maxHold, renew } = request.options;
     this.load.grants++;
     lock.signal.addEventListener("abort", () => {
+      const { reason: error } = lock.signal;
+      if (error instanceof LockLostError) {
+        for (const sighting of this.#sightingsOf(lock)) {
+          sighting.lost = { at: Date.now(), reason: error.reason };
+        }
+      }
       if (maxHold === undefined && renew !== false && !this.isRevoked(lock)) this.load.lost++;
     });
     return super.granted(request, lock);
   }
+
+  override changed(hold: Hold, isUpgrade: boolean): void {
+    const { lock, options, sentAtMs } = hold;
+    // The history has no locks in NL mode. A request for a lease can return an earlier grant.
+    const from = lock.id === 0 ? 0 : wallMs(sentAtMs);
+    for (const [name, token] of lock.mode === "NL" ? [] : this.#tokensOf(lock)) {
+      const granted = [from, Date.now()] as const;
+      const sighting = this.load.sightings.getOrInsert(`${name} ${token}`, { name, token, granted });
+      if (hold.changedAtMs > 0 || lock.mode !== options.mode) sighting.isConverted = true;
+    }
+    super.changed(hold, isUpgrade);
+  }
+
+  override released(lock: ObservedLock, sentAtMs: number): void {
+    for (const sighting of this.#sightingsOf(lock)) sighting.released = [wallMs(sentAtMs), Date.now()];
+  }
+
+  #tokensOf({ name, slots, tokens }: ObservedLock): (readonly [name: string, token: number])[] {
+    const all = slots.size > 0 ? [...slots.values()].map((token) => [name, token] as const) : [...tokens];
+    return all.map(([name, token]) => [this.cluster.prefix + name, token]);
+  }
+
+  #sightingsOf(lock: ObservedLock): Sighting[] {
+    return this.#tokensOf(lock).flatMap(([name, token]) => this.load.sightings.get(`${name} ${token}`) ?? []);
+  }
+}
+
+/** Converts a time of the world to Unix milliseconds. */
+function wallMs(worldMs: number): number {
+  return Math.round(Date.now() - performance.now() + worldMs);
 }

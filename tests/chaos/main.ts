@@ -147,6 +147,7 @@ class Run {
     await this.#injectFaults(world.nowMs + durationMs);
     this.#say("The faults are over. Checking that every request ends and no lock has leaked");
     await Promise.all([this.#load.finish(), this.#background.finish()]);
+    this.#say(`Compared ${await this.#load.checkHistory()} history entries with what the clients saw`);
   }
 
   async #injectFaults(endMs: number): Promise<void> {

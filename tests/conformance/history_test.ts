@@ -1,6 +1,13 @@
 // The lock history, as clients see it on every store.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
-import { type Client, connect, type ConnectOptions, type HistoryOptions } from "../../client/mod.ts";
+import { once } from "node:events";
+import {
+  type Client,
+  connect,
+  type ConnectOptions,
+  type HistoryOptions,
+  type NameRanking,
+} from "../../client/mod.ts";
 import { openHistory } from "../../server/history/open.ts";
 import { type LogFields, SILENT_LOG } from "../../server/runtime/log.ts";
 import { testAccessKey } from "../support/daemon/access_keys.ts";
@@ -82,7 +89,7 @@ test("[P-130] each way of losing a lock has its own outcome, and is logged", asy
   const { token } = await alice.acquire("broken");
   await bob.break("broken", { token, reason: "stuck" });
   await using peer = await connectRaw(daemon, "tcp");
-  await peer.request({ id: 2, op: "acquire", name: "died" });
+  await peer.request({ id: 2, op: "acquire", name: "disconnected" });
   peer.end();
   await new RestPeer(daemon).acquire({ name: "expired", ttl: 100 });
   await new RestPeer(daemon).acquire({ name: "max-hold", maxHold: 100 });
@@ -177,8 +184,133 @@ test("[P-133] [I-10] entries, totals and blockers of unreadable names are hidden
   await rejects(team.top({ name: "other*" }), { code: "DENIED" });
 });
 
-test("[P-134] a query for the time before the history reports a gap", async ({ alice }) => {
-  match((await alice.history({ since: 1, until: 2 })).gaps[0]!.message, /does not go back/);
+test("[P-134] a new server's history has no gap", async ({ alice }) => {
+  deepEqual((await alice.history({ since: 1 })).gaps, []);
+  deepEqual((await alice.overview()).gaps, []);
+});
+
+test("[P-134] a query for a time whose entries have been deleted reports a gap", async ({ alice }) => {
+  const { gaps } = await eventually("the history is older than its limit", async () => {
+    const page = await alice.history({ since: 1 });
+    return page.gaps.length > 0 ? page : undefined;
+  });
+  match(gaps[0]!.message, /does not go back/);
+}, ["--history-age=1s"]);
+
+test("[P-131] a loss stays among the notable entries after many others", async ({ alice, bob }) => {
+  await bob.break("lost", { token: (await alice.acquire("lost")).token, reason: "stuck" });
+  await alice.acquire("busy");
+  await Promise.all(Array.from({ length: 300 }, () => rejects(bob.acquire("busy", { wait: 1 }))));
+
+  const { entries, more } = await alice.history({ notable: true, limit: 10 });
+  deepEqual([entries[0]!.name, entries.length, more], ["lost", 10, true]);
+});
+
+test("[P-155] a lease shows the client that has used it last", async ({ alice, bob, losses, open }) => {
+  const { key, token } = await alice.lease("export", { ttl: "1m" });
+  await alice.history();
+  await bob.startAttempt("export", key, { attempt: 1 });
+  const carol = await open({ name: "carol" });
+  await rejects(carol.restoreLease("export", key, { token }), "a revoked worker has not used the lease");
+
+  const [holder] = (await carol.who("export")).held;
+  deepEqual([holder!.kind, holder!.client?.name, holder!.creator?.name], ["lease", "bob", "alice"]);
+  await carol.break("export", { token: holder!.token!, reason: "its worker has died" });
+  const { entries } = await carol.history({ name: "export" });
+  deepEqual(entries.map(({ kind, client, outcome }) => `${kind} ${client?.name} ${outcome}`), [
+    "lease alice replaced",
+    "lease bob broken",
+  ]);
+  match(String(losses[0]!.client), /^bob@/);
+});
+
+test("[P-155] a lease that passes to another client is updated while it is held", async ({ alice, bob }) => {
+  const { key } = await alice.lease("export", { ttl: "1m" });
+  await alice.history();
+  await bob.restoreLease("export", key);
+  await bob.lease("other", { key, ttl: "1m" });
+
+  const { entries } = await alice.history();
+  deepEqual(entries.map(({ client, creator }) => [client?.name, creator?.name]), [
+    ["bob", "alice"],
+    ["bob", undefined],
+  ]);
+  equal((await alice.history({ client: "alice" })).entries.length, 1);
+});
+
+test("[P-155] a leader with a standby is no contention, and its resignation is no loss", async ({ daemon, alice, bob }) => {
+  const stop = new AbortController();
+  const campaigns = [alice, bob].map((client) =>
+    client.lead("boss", { signal: stop.signal }, ({ signal }) => once(signal, "abort"))
+  );
+  await untilWaited(alice, "boss", 30);
+  const { held, waiting } = await alice.who("boss");
+  deepEqual([...held, ...waiting].map(({ kind }) => kind), ["leader", "leader"]);
+  const text = String((await new RestPeer(daemon).request("GET /metrics")).body);
+  if (/^distrilock_active 1/m.test(text)) {
+    match(text, /^distrilock_waiters\{mode="EX",class="other",kind="leader"\} 1$/m);
+    match(text, /^distrilock_oldest_wait_seconds\{class="other"\} 0$/m);
+  }
+  stop.abort();
+  await Promise.all(campaigns);
+
+  const [{ kind, waited, failed, losses }] = (await alice.top()).names as [NameRanking];
+  deepEqual([kind, waited, failed, losses], ["leader", 0, 0, 0]);
+});
+
+test("[P-130] a job's hold ends as its run did", async ({ alice }) => {
+  await alice.once("ok", { every: "1h" }, () => {});
+  await rejects(alice.once("failing", { every: "1h" }, () => Promise.reject(new Error("secret"))));
+  await rejects(alice.once("slow", { every: "1h", maxHold: 200 }, ({ signal }) => once(signal, "abort")));
+
+  await eventually("all have ended", async () => !(await summary(alice)).join().includes("held"));
+  const [ok, failing, slow] = await summary(alice);
+  deepEqual([ok, failing], ["ok EX released", "failing EX failed"]);
+  match(slow!, /timed-out|max-hold/);
+  deepEqual((await alice.top({ name: "failing" })).names.map(({ kind, losses }) => [kind, losses]), [[
+    "job",
+    0,
+  ]]);
+  equal((await alice.history({ notable: true })).entries.length, 2);
+});
+
+test("[P-130] a client that stops sending has gone silent, not disconnected", async ({ daemon, alice }) => {
+  await using peer = await connectRaw(daemon, "tcp", { hello: false });
+  await peer.request({ id: 1, op: "hello", version: 1, grace: 1_000 });
+  await peer.request({ id: 2, op: "acquire", name: "frozen" });
+  await alice.acquire("frozen");
+  equal((await summary(alice))[0], "frozen EX silent");
+});
+
+test("[P-130] a lock that is meant to expire is no loss", async ({ alice, losses }) => {
+  const events = alice.watch();
+  await events.ready;
+  await alice.lease("lease", { ttl: 100, atLeast: 100 });
+  await alice.acquire("lock", { atLeast: 100, maxHold: 100 });
+
+  const seen = [];
+  for await (const { event } of events) if (seen.push(event) === 4) break;
+  deepEqual(seen, ["granted", "granted", "released", "released"]);
+  deepEqual([await summary(alice), losses], [["lease EX elapsed", "lock EX elapsed"], []]);
+});
+
+test("[P-156] an overview counts holds, waits and losses in each interval", async ({ alice, bob, open }) => {
+  const { token } = await alice.acquire("team/a");
+  const waiter = bob.request("team/a", () => {});
+  await untilWaited(alice, "team/a", 2);
+  await bob.break("team/a", { token, reason: "stuck" });
+  await waiter;
+  await alice.request("team/secret", () => {});
+  const totals = async (client: Client) => {
+    const { step, buckets } = await client.overview({ name: "team/*", limit: 50 });
+    deepEqual([step, buckets.length], [1_800_000, 49]);
+    return (["holds", "waits", "losses"] as const).map((field) =>
+      buckets.reduce((sum, each) => sum + each[field], 0)
+    );
+  };
+
+  deepEqual(await totals(alice), [3, 1, 1]);
+  deepEqual(await totals(await open({ accessKey: testAccessKey("team") })), [2, 1, 1]);
 });
 
 test("[P-131] without a history, queries fail and losses are still logged", async ({ alice, losses }) => {
@@ -200,4 +332,29 @@ Deno.test("[P-135] a lease is found after a restart for as long as it is held", 
   await new RestPeer(after).request("DELETE /v1/lease", { headers: { "distrilock-key": key } });
   equal(await heldLater(), 0);
   deepEqual(await summary(client), ["deploy EX released"]);
+});
+
+Deno.test("[P-135] the parts of a restored request are joined, however many there are", async () => {
+  using directory = temporaryDirectory();
+  const start = () => startDaemon({ directory: directory.path, requires: "one server", openHistory });
+  await using before = await start();
+  let waitingAt: number;
+  {
+    await using client = await connect(before.url);
+    const blocker = await client.acquire("deploy");
+    const lease = client.lease("deploy", { ttl: "10m" });
+    await untilWaited(client, "deploy", 30);
+    waitingAt = Date.now() - 10;
+    await blocker.release();
+    await lease;
+    await Promise.all(
+      Array.from({ length: 20 }, (_, index) => client.lease(`later/${index}`, { ttl: "10m" })),
+    );
+  }
+  await before.daemon.stop();
+  await using after = await start();
+  await using client = await connect(after.url);
+
+  const { entries: [entry], gaps } = await client.history({ since: waitingAt, until: waitingAt, limit: 1 });
+  deepEqual([entry!.kind, entry!.outcome, entry!.waited >= 30, gaps], ["lease", "held", true, []]);
 });

@@ -157,7 +157,7 @@ test("[P-152] the history has one entry for each attempt's token", async ({ clie
   const { entries } = await client.history({ name: "a" });
 
   const outcomes = new Map(entries.map(({ token, outcome }) => [token, outcome]));
-  deepEqual(outcomes, new Map([[lease.token, "superseded"], [attempt.token, "released"]]));
+  deepEqual(outcomes, new Map([[lease.token, "replaced"], [attempt.token, "released"]]));
 });
 
 rule("[P-152] simultaneous requests never report a later attempt's token", async ({ connect }) => {

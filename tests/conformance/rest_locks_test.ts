@@ -40,6 +40,8 @@ testRest("[H-5] acquire returns the full grant, and others see the holder", asyn
     mode: "PW",
     token,
     expires,
+    kind: "lease",
+    usedAt: since,
     client: { name: "billing-1", pid: 47 },
     reason: "rebill",
     labels: { page: "7" },

@@ -147,7 +147,12 @@ Deno.test("[H-19] responses match the documented schemas and statuses", async ()
   await daemon.daemon.stopped;
   await using withoutHistory = await startDaemon({ directory: daemon.directory });
   const others = new ResponseValidator(new RestPeer(withoutHistory));
-  for (const [id, line] of [["getHistory", "GET /v1/history"], ["getTop", "GET /v1/top"]] as const) {
+  for (
+    const [id, line] of [["getHistory", "GET /v1/history"], ["getTop", "GET /v1/top"], [
+      "getOverview",
+      "GET /v1/overview",
+    ]] as const
+  ) {
     validator.statuses.get(id)!.add((await others.call(id, line)).status);
   }
   checkStatusCoverage(validator);
@@ -275,6 +280,7 @@ async function exerciseNameRoutes(validator: ResponseValidator, peer: RestPeer):
   const { body: { sessions } } = await validator.call("listSessions", "GET /v1/sessions?limit=10");
   await validator.call("getHistory", "GET /v1/history?limit=1000");
   await validator.call("getTop", "GET /v1/top");
+  await validator.call("getOverview", "GET /v1/overview");
   await validator.call("getStatus", "GET /v1/status");
   await validator.call("getStatistics", "GET /v1/statistics");
   await validator.call("getHealth", "GET /v1/health");

@@ -81,9 +81,9 @@ groups:
           summary: "Locks were forcibly released on {{ $labels.instance }}; see the audit log"
           runbook: docs/runbook.md#a-lock-was-lost
 
-      # Only covers the classes in --metric-classes, because long waits are normal for standby hosts.
+      # Long waits are normal for standbys, and for the other hosts of a job.
       - alert: DistrilockOldestWait
-        expr: max by (instance, class) (distrilock_oldest_wait_seconds{class!="other",kind!~"job|leader"}) > 300
+        expr: max by (instance, class) (distrilock_oldest_wait_seconds{kind!~"job|leader"}) > 300
         for: 1m
         labels: { severity: ticket }
         annotations:

@@ -28,7 +28,7 @@ async function investigateWithCli({ daemon, convoyMs, brokenToken }: Incident): 
     /reconcile@batch1.* broken by anna@laptop/,
   );
   const { output } = await run("history", "ledger/eu", "--since=5m");
-  match(output, /import@batch2.* client died[^]*crash[^]*started serving/);
+  match(output, /import@batch2.* client disconnected[^]*before it failed[^]*started serving/);
   equal(output.match(/reports@app1/g)?.length, 1, "the hold that survived the crash is one entry");
   match((await run("explain", "ledger/eu")).output, /last held by reports@app1.*released/);
   equal(JSON.parse((await run("history", "order/4100", "-o", "json")).output).entries.length, 1);
@@ -134,4 +134,27 @@ Deno.test("the history pauses on an almost full disk, and then records the curre
   match(gaps[0]!.message, /could not be written/);
   Deno.removeSync(`/proc/${daemon.pid}/root${directory.path}/ballast`);
   equal((await client.history()).entries[0]?.outcome, "held");
+});
+
+Deno.test("[P-134] a lease that is released just before a crash is never shown beside its successor", async () => {
+  using directory = temporaryDirectory();
+  const start = () => startDaemonProcess({ directory: directory.path, permissions: ["-A"] });
+  await using first = await start();
+  await using holder = await connect(first.url);
+  const lease = await holder.lease("deploy", { ttl: "1h" });
+  await holder.history();
+  await lease.release();
+  first.kill("SIGKILL");
+  await first.status;
+  await using second = await start();
+  await using successor = await connect(second.url, { name: "successor" });
+  await successor.lease("deploy", { ttl: "1h" });
+
+  const now = await runCommand(second.url, ["history", "deploy", "--at", "1ms", "-o", "jsonl"]);
+  equal(now.output.trim().split("\n").length, 1);
+  const { output, errors } = await runCommand(second.url, ["history", "deploy"]);
+  match(output, /lease .* (unknown after a server failure|released)\n[^]*lease .*successor.* still held/);
+  match(errors, /Incomplete from .* crashed or was replaced/);
+  match((await runCommand(second.url, ["who", "deploy"])).output, /KIND .* LAST USED\ndeploy +lease +held/);
+  match((await runCommand(second.url, ["history", "--overview"])).output, /HOLDS +WAITS +LOSSES\n/);
 });

@@ -132,6 +132,9 @@ export class Checker {
     return hold;
   }
 
+  /** Notes that a release has succeeded, which began at `sentAtMs`. */
+  released(_lock: ObservedLock, _sentAtMs: number): void {}
+
   rejected({ id, process, options, sentAtMs, isNested }: Request, error: unknown): void {
     const { world } = this.cluster;
     const { wait = Infinity, supersede = false } = options;

@@ -327,8 +327,9 @@ export class Application<P extends Process = Process> {
 
   /** Retries a failed release, as the client's documentation requires. */
   async #release(task: string, lock: Lock): Promise<void> {
-    for (;;) {
+    for (const sentAtMs = this.#world.nowMs;;) {
       const error = await this.#attempt(task, "release", () => lock.release());
+      if (!error) this.checker.released(lock, sentAtMs);
       if (!error || error instanceof LockLostError) return;
       await this.#world.sleep(500);
     }

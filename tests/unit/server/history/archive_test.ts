@@ -44,11 +44,23 @@ function open(options: Partial<ArchiveOptions> = {}) {
     writeGap(message: string, from: number, to: number) {
       archive.write({ period: { server: "a", from: 1, to }, records: [], gaps: [{ message, from, to }] });
     },
-    names: () => [...new Set(archive.query(ALL)?.entries.map(({ name }) => name))],
+    names: () => [...new Set(archive.query(ALL)?.entries?.map(({ name }) => name))],
     gaps: () => archive.query(ALL)!.gaps.map(({ message }) => message).join(),
     [Symbol.dispose]: () => archive.close(),
   };
 }
+
+Deno.test("[P-134] a full history deletes losses last, and keeps recording when it is full of them", () => {
+  using archive = open();
+  archive.write("lost", 1, 1, IMPORTANCE.incident);
+  for (let time = 2; time < 30; time++) archive.write("long", time, 500, IMPORTANCE.notable);
+  ok(archive.names().includes("lost"));
+
+  for (let time = 30; time < 60; time++) archive.write("many losses", time, 500, IMPORTANCE.incident);
+  archive.write("recent", 60);
+  for (let time = 61; time < 64; time++) archive.write("many losses", time, 50, IMPORTANCE.incident);
+  deepEqual(archive.names(), ["many losses", "recent"]);
+});
 
 Deno.test("[P-134] a full history deletes short, uncontended holds first, and says so", () => {
   using directory = temporaryDirectory();

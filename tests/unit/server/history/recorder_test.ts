@@ -7,9 +7,11 @@ import { Timers } from "../../../../server/runtime/deadlines.ts";
 import { DEFAULT_LIMITS as limits } from "../../../../server/runtime/limits.ts";
 import { Store } from "../../../../server/store/store.ts";
 
-function openFixture({ isStalled = false } = {}) {
+function openFixture({ isStalled = false, isDeposed = false } = {}) {
   const session = "s" as SessionId;
   const batches: Batch[] = [];
+  const periodEnds: string[] = [];
+  const unconfirmed: (() => void)[] = [];
   let nowMs = 0;
   let lastId = 0;
   const clock = { now: () => nowMs, wallMs: () => nowMs };
@@ -18,15 +20,31 @@ function openFixture({ isStalled = false } = {}) {
       batches.push(batch);
       return isStalled ? new Promise<void>(() => {}) : Promise.resolve();
     },
-    endPeriod() {},
+    endPeriod: (state: string) => void periodEnds.push(state),
   };
   const store = new Store({ clock, timers: new Timers(), limits, effects() {} });
   const options = { storage, clock, serverName: "a", restoresLazily: false };
-  const recorder = new HistoryRecorder({ ...options, whenConfirmed: (write) => write() });
+  const recorder = new HistoryRecorder({
+    ...options,
+    whenConfirmed: (write) => isDeposed ? unconfirmed.push(write) : write(),
+  });
   store.table.observe(recorder);
   store.table.openSession(session);
   return {
     batches,
+    recorder,
+    periodEnds,
+    /** Acquires a name, and leaves it held. */
+    hold(name: string) {
+      store.table.acquire({ session, request: ++lastId, names: [name], mode: "EX", waitMs: 0 }, nowMs);
+    },
+    /** Records an entry that is notable, but no loss. */
+    replace(name: string) {
+      store.table.acquire({ session, request: ++lastId, names: [name], mode: "EX", waitMs: 0 }, nowMs);
+      recorder.onEnd(store.table.lockOf({ session, lock: lastId })!, { outcome: "replaced" });
+      store.table.release({ session, request: lastId + 1, lock: lastId++ }, nowMs);
+    },
+    disconnect: () => store.table.endSession(session, nowMs, { ending: { outcome: "disconnected" } }),
     /** Acquires a name `count` times at once, and then releases each lock in turn. */
     lock(name: string, count = 1) {
       const ids = Array.from({ length: count }, () => ++lastId);
@@ -73,3 +91,32 @@ Deno.test("[I-11] a stalled history is sent a bounded number of batches", () => 
   }
   equal(fixture.batches.length, 8);
 });
+
+Deno.test("[P-134] under load, a loss is recorded after notable entries have been dropped", async () => {
+  using fixture = openFixture();
+  fixture.lock("hot", 7_000);
+  for (let count = 0; count < 7_000; count++) fixture.replace("notable");
+  fixture.hold("lost");
+  fixture.disconnect();
+  for (let flushes = 0; flushes < 4; flushes++) await fixture.nextSecond();
+  ok(fixture.entries().some(({ name }) => name === "lost"));
+  match(fixture.gaps()[0]!.message, /^Entries other than losses/);
+});
+
+Deno.test("[P-134] a period does not claim the time of entries that are still unwritten", async () => {
+  using fixture = openFixture();
+  for (let count = 0; count < 1_500; count++) fixture.hold(`n${count}`);
+  await fixture.nextSecond();
+  await fixture.nextSecond();
+  deepEqual(fixture.batches.map(({ period }) => period.to), [0, 2_000]);
+});
+
+for (const [isDeposed, state] of [[false, "stopped"], [true, "crashed"]] as const) {
+  Deno.test(`[P-134] a period whose last entries are ${isDeposed ? "never " : ""}confirmed is ${state}`, () => {
+    using fixture = openFixture({ isDeposed });
+    for (let count = 0; count < 2_500; count++) fixture.hold(`n${count}`);
+    fixture.recorder.finish();
+    fixture.recorder.close();
+    deepEqual([fixture.periodEnds, fixture.entries().length], [[state], isDeposed ? 0 : 2_500]);
+  });
+}

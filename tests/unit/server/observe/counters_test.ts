@@ -39,7 +39,9 @@ function metrics({ counters, table }: SessionFixture) {
       counters.cells.map(({ mode, className }, cell) => [`${mode} ${className}`, read(cell) ?? 0]),
     );
   const byClass = (ages: number[]) =>
-    withoutZeros(counters.classNames.map((name, index) => [name, ages[index]!]));
+    withoutZeros(
+      counters.cells.flatMap(({ className }, cell) => ages[cell] ? [[className, ages[cell]] as const] : []),
+    );
   const countOf = (result: Result) => sum(counters.cells.map((_, cell) => counters.resultsIn(cell, result)));
   return {
     held: byCell((cell) => held.counts[cell]),
@@ -50,7 +52,7 @@ function metrics({ counters, table }: SessionFixture) {
     waitSeconds: byCell((cell) => counters.waits.of(cell)?.sum),
     acquires: withoutZeros(RESULTS.map((result) => [result, countOf(result)])),
     conversions: withoutZeros(Object.entries(counters.conversions)),
-    losses: withoutZeros(Object.entries(counters.losses)),
+    losses: withoutZeros(Object.entries(counters.losses[0]!)),
   };
 }
 
@@ -78,7 +80,6 @@ Deno.test("waiters and wait times are counted by class", () => {
   fixture.pass(1_500);
   waiter.acquire("x");
   fixture.pass(500);
-  deepEqual(fixture.counters.classNames, ["other", "jobs"]);
   deepEqual(metrics(fixture).oldestWaitMs, { other: 500, jobs: 2_000 });
   deepEqual(metrics(fixture).oldestHoldMs, { other: 2_000, jobs: 2_000 });
   deepEqual(metrics(fixture).waiting, { "EX other": 1, "EX jobs": 1 });
@@ -111,7 +112,7 @@ Deno.test("each acquire is counted once by its result, even if it is retried", (
   fixture.check();
 });
 
-Deno.test("the waits and lost locks of a closed session are counted", () => {
+Deno.test("the waits and lost locks of a disconnected session are counted", () => {
   using fixture = new SessionFixture();
   const holder = fixture.connect();
   const waiter = fixture.connect();
@@ -119,7 +120,7 @@ Deno.test("the waits and lost locks of a closed session are counted", () => {
   waiter.acquire("x");
 
   waiter.session.end();
-  holder.session.end();
+  fixture.sessions.end(holder.session, { outcome: "disconnected" });
 
   deepEqual(metrics(fixture).acquires, { granted: 1, session_ended: 1 });
   deepEqual(metrics(fixture).losses, { session: 1 });
@@ -137,7 +138,7 @@ Deno.test("the pending conversion of a closed session is counted", () => {
   client.session.end();
 
   deepEqual(metrics(fixture).conversions, { session_ended: 1 });
-  deepEqual(metrics(fixture).losses, { session: 1 });
+  deepEqual(metrics(fixture).losses, {}, "a client that closes its session loses nothing");
   deepEqual(metrics(fixture).waiting, {});
 });
 

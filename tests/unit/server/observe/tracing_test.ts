@@ -145,8 +145,7 @@ Deno.test("the span of a lock that ends with its session ends as failed", () => 
 
   holder.acquire("x");
   waiter.acquire("x");
-  holder.session.end();
-  waiter.session.end();
+  for (const { session } of [holder, waiter]) fixture.sessions.end(session, { outcome: "disconnected" });
 
   deepEqual(tracer.summaries(), [
     "lock.wait EX granted",
