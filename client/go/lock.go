@@ -388,7 +388,8 @@ func (l *Lock) startRelease() (released <-chan struct{}, err error) {
 	if l.released == nil {
 		l.released = make(chan struct{})
 		l.stopTimerLocked()
-		s.deliverLocked(request{Op: "release", Lock: l.id}, func() {
+		hasExpired := l.err != ErrReleased && s.state != ended
+		s.deliverLocked(request{Op: "release", Lock: l.id, Expired: hasExpired}, func() {
 			delete(s.locks, l.id)
 			close(l.released)
 		})

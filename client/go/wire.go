@@ -46,6 +46,7 @@ type request struct {
 	Name    string   `json:"name,omitempty"`
 	Names   []string `json:"names,omitempty"`
 	Wait    *millis  `json:"wait,omitempty"`
+	Expired bool     `json:"expired,omitempty"`
 	*lockFields
 	*leaseFields
 	*jobFields

@@ -247,6 +247,8 @@ export const OPERATIONS = {
     fields: {
       /** In all operations, `lock` is the id of the acquire request. */
       lock: "id",
+      /** Set if the client has reported the lock as lost, because its own deadline comes a little earlier. */
+      expired: "flag?",
     },
     response: { lock: "id" },
   },

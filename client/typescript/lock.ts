@@ -810,7 +810,8 @@ class SessionLock implements Lock {
       this.#locks.forget(this.id);
     };
     try {
-      await this.#session.requests.send("release", { lock: this.id }, end).response;
+      const fields = this.#state.name === "lost" ? { lock: this.id, expired: true } : { lock: this.id };
+      await this.#session.requests.send("release", fields, end).response;
     } catch (error) {
       // `NOT_HELD` counts as success. If the lock had been lost, a `lost` push would already have arrived.
       if (!(error instanceof LockError) || error.code !== "NOT_HELD") throw withCallerStack(error as Error);

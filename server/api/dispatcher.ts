@@ -174,7 +174,7 @@ export class Dispatcher {
     const now = clock.now();
     switch (command.op) {
       case "release":
-        return table.release({ session, request, lock: command.lock }, now);
+        return table.release({ session, request, lock: command.lock, hasExpired: command.expired }, now);
       case "convert": {
         const { lock, mode, wait: waitMs = Infinity } = command;
         this.#noteUse(caller, lock, now);

@@ -148,9 +148,6 @@ export class HistoryRecorder implements TableObserver {
   onEnd(waiter: Waiter, ending: Ending): void {
     const now = this.#options.clock.now();
     const progress = this.#take(waiter) ?? newProgress(waiter.sinceMs);
-    if (ending.outcome === "released" || ending.outcome === "closed") {
-      ending = requestOf(waiter).command.failure ?? ending;
-    }
     const { key, requestedMs } = progress;
     const importance = importanceOf(progress, ending.outcome, now);
     // A request that was written as unfinished must be completed, whatever the load.

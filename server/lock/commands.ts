@@ -54,7 +54,7 @@ export interface Notes {
   readonly user?: ClientProfile | undefined;
   /** How long after the grant a lease was last used. */
   readonly usedAfterMs?: number | undefined;
-  /** For a job, how its run has failed. */
+  /** What a release of the lock is reported as: a job's failed run, or an expiry that its holder has seen. */
   readonly failure?: Ending | undefined;
 }
 
@@ -125,6 +125,8 @@ export interface LockCommand extends Command {
 export interface Release extends LockCommand {
   /** The grant never reached the client, so no minimum hold applies. Otherwise a job would run on no host. */
   readonly isWithdrawn?: boolean;
+  /** The holder has lost the lock by its own clock. Only observers see a difference. */
+  readonly hasExpired?: boolean | undefined;
 }
 
 /** Converts a held lock to another mode. */

@@ -77,6 +77,9 @@ export class Observers implements TableObserver {
   }
 
   onEnd(waiter: Waiter, ending: Ending): void {
+    if (waiter.state === "held" && (ending === RELEASED || ending === CLOSED)) {
+      ending = requestOf(waiter).command.failure ?? ending;
+    }
     for (const observer of this.#all) observer.onEnd?.(waiter, ending);
     if (ending === RELEASED || waiter.state !== "held" || !LOSS_OUTCOMES.includes(ending.outcome)) return;
     for (const observer of this.#all) observer.onLoss?.(requestOf(waiter), ending);

@@ -47,7 +47,7 @@ import {
   type SessionParams,
   type SetValue,
 } from "./commands.ts";
-import { Expiry, minimumHoldEndMs } from "./expiry.ts";
+import { Expiry, maxHoldEndMs, minimumHoldEndMs } from "./expiry.ts";
 import { keptSessionId } from "./minimum_hold.ts";
 import { union } from "./mode.ts";
 import {
@@ -396,6 +396,13 @@ export class LockTable {
     const held = this.#held(command, "release");
     if (!held) return;
     const { session, request, lock } = command;
+    if (command.hasExpired && !held.command.failure) {
+      const failure = endingOfLoss(
+        held,
+        held.endsMs < Infinity && held.endsMs === maxHoldEndMs(held) ? "max-hold" : "expired",
+      );
+      this.annotate(held, { failure });
+    }
     this.#end(held, RELEASED);
     this.#emit({ type: "released", session, request, lock });
     if (command.isWithdrawn) this.#responder.publish("released", held);

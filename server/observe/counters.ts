@@ -4,6 +4,7 @@
  * @module
  */
 import type { ErrorCode, Fault } from "../../client/protocol/codes.ts";
+import { LOSS_OUTCOMES } from "../../client/protocol/history.ts";
 import type { LockKind, LossReason } from "../../client/protocol/messages.ts";
 import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { ERRNO, lockRefused } from "../../ffi/errno.ts";
@@ -62,7 +63,7 @@ export function resultOfWait({ outcome, why }: Ending): Result {
 
 /** Returns why a lock was lost, or undefined if its holder has given it up. */
 export function lossOf({ outcome }: Ending): LossReason | undefined {
-  if (outcome === "released" || outcome === "closed" || outcome === "elapsed") return undefined;
+  if (outcome !== "server-stopped" && !LOSS_OUTCOMES.includes(outcome)) return undefined;
   if (outcome === "broken" || outcome === "expired" || outcome === "max-hold") return outcome;
   return outcome === "revoked" ? "store" : "session";
 }

@@ -25,7 +25,7 @@ export interface Sighting {
   readonly granted: Span;
   /** Whether the lock was converted with this token. */
   isConverted?: true;
-  /** From the call of `release` until it succeeded. */
+  /** From the call of `release` until it succeeded, or Infinity. */
   released?: Span;
   /** When the holder learned of a loss, if it has not given up by itself. */
   lost?: { readonly at: number; readonly reason: string };
@@ -86,12 +86,12 @@ function faultOf(
     return "began too late";
   }
   if (last.outcome === "unknown" || last.outcome === "converted") return undefined;
-  if (released) {
+  if (released && released[1] < Infinity) {
     if (last.ended! > released[1] + TOLERANCE_MS && !isDeclared(released)) return "ended too late";
     if (REVOCATIONS.includes(last.outcome)) return undefined;
     if (last.ended! < released[0] - TOLERANCE_MS && !isDeclared(released)) return "ended too early";
   }
-  if (lost && last.outcome === "released") return "was not released";
+  if (!released && lost && last.outcome === "released") return "was not released";
   if (lost?.reason === "broken" && last.outcome !== "broken") return "was broken";
   return undefined;
 }
@@ -109,12 +109,14 @@ function overlappingHolds(entries: readonly HistoryEntry[]): string[] {
   const holds = entries.filter(({ granted }) => granted !== undefined);
   return [...Map.groupBy(holds, ({ name, slot }) => `${name} ${slot}`).values()].flatMap((ofName) => {
     let open: HistoryEntry[] = [];
-    return ofName.sort((one, other) => one.granted! - other.granted!).flatMap((hold) => {
-      open = open.filter(({ ended = Infinity }) => ended > hold.granted! + TOLERANCE_MS);
-      const rival = open.find(({ mode }) => conflict(mode, hold.mode));
-      open.push(hold);
-      return rival ? [`${JSON.stringify(rival)} overlaps ${JSON.stringify(hold)}`] : [];
-    });
+    return ofName.sort((one, other) => one.granted! - other.granted! || one.ended! - other.ended!).flatMap(
+      (hold) => {
+        open = open.filter(({ ended = Infinity }) => ended > hold.granted! + TOLERANCE_MS);
+        const rival = open.find(({ mode }) => conflict(mode, hold.mode));
+        open.push(hold);
+        return rival ? [`${JSON.stringify(rival)} overlaps ${JSON.stringify(hold)}`] : [];
+      },
+    );
   });
 }
 

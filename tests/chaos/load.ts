@@ -203,8 +203,12 @@ class CountingChecker extends Checker {
     super.changed(hold, isUpgrade);
   }
 
-  override released(lock: ObservedLock, sentAtMs: number): void {
-    for (const sighting of this.#sightingsOf(lock)) sighting.released = [wallMs(sentAtMs), Date.now()];
+  override release(lock: ObservedLock, step: "begun" | "succeeded"): void {
+    for (const sighting of this.#sightingsOf(lock)) {
+      sighting.released = step === "begun"
+        ? [Date.now(), Infinity]
+        : [sighting.released?.[0] ?? 0, Date.now()];
+    }
   }
 
   #tokensOf({ name, slots, tokens }: ObservedLock): (readonly [name: string, token: number])[] {

@@ -274,6 +274,13 @@ test("[P-130] a job's hold ends as its run did", async ({ alice }) => {
   equal((await alice.history({ notable: true })).entries.length, 2);
 });
 
+test("[P-30] a lock that expires by its holder's clock is a loss, although the client then releases it", async ({ daemon, alice, losses }) => {
+  await using peer = await connectRaw(daemon, "tcp");
+  await peer.request({ id: 2, op: "acquire", name: "slow", maxHold: 60_000 });
+  await peer.request({ id: 3, op: "release", lock: 2, expired: true });
+  deepEqual([await summary(alice), losses.length], [["slow EX max-hold"], 1]);
+});
+
 test("[P-130] a client that stops sending has gone silent, not disconnected", async ({ daemon, alice }) => {
   await using peer = await connectRaw(daemon, "tcp", { hello: false });
   await peer.request({ id: 1, op: "hello", version: 1, grace: 1_000 });

@@ -573,7 +573,7 @@ class Session:
                 times.append(lock._renew_at)
             times.append(lock._deadline())
         while self._lost and self._lost[0][0] <= now:
-            self.put(Request("release", {"lock": self._lost.popleft()[1]}))
+            self.put(Request("release", {"lock": self._lost.popleft()[1], "expired": True}))
         times += [at for at, _ in self._lost]
         if self._socket is not None:
             if now >= self._silent_at:

@@ -132,8 +132,8 @@ export class Checker {
     return hold;
   }
 
-  /** Notes that a release has succeeded, which began at `sentAtMs`. */
-  released(_lock: ObservedLock, _sentAtMs: number): void {}
+  /** Notes that a release begins, or has succeeded. */
+  release(_lock: ObservedLock, _step: "begun" | "succeeded"): void {}
 
   rejected({ id, process, options, sentAtMs, isNested }: Request, error: unknown): void {
     const { world } = this.cluster;

@@ -327,9 +327,10 @@ export class Application<P extends Process = Process> {
 
   /** Retries a failed release, as the client's documentation requires. */
   async #release(task: string, lock: Lock): Promise<void> {
-    for (const sentAtMs = this.#world.nowMs;;) {
+    if (lock.held) this.checker.release(lock, "begun");
+    for (;;) {
       const error = await this.#attempt(task, "release", () => lock.release());
-      if (!error) this.checker.released(lock, sentAtMs);
+      if (!error) this.checker.release(lock, "succeeded");
       if (!error || error instanceof LockLostError) return;
       await this.#world.sleep(500);
     }
