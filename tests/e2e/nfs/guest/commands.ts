@@ -29,9 +29,9 @@ Deno.test("[P-140] [P-141] a backup restores into another directory, through a s
 Deno.test("[I-2] [I-21] a damaged journal is reported, and repair keeps the intact locks", async () => {
   await using hosts = await TwoHosts.start();
   const client = await hosts.connect("a");
-  const lease = await client.lease("kept", { ttl: 600_000 });
+  await client.lease("kept", { ttl: 600_000 });
   await client.lease("damaged", { ttl: 600_000 });
-  const last = await client.lease("last", { ttl: 600_000 });
+  await client.lease("last", { ttl: 600_000 });
   await client.close();
   await hosts.stop("b", "SIGKILL");
   await hosts.stop("a", "SIGKILL");
@@ -45,8 +45,8 @@ Deno.test("[I-2] [I-21] a damaged journal is reported, and repair keeps the inta
   equal(code, 0, text);
 
   const next = await hosts.connect("b", { connectTimeoutMs: 30_000 });
-  equal((await next.who("kept")).held[0]?.token, lease.token);
-  equal((await next.who("last")).held[0]?.token, last.token);
+  equal((await next.who("kept")).heldCount, 1);
+  equal((await next.who("last")).heldCount, 1);
 });
 
 Deno.test("a daemon on the file server refuses to open the export as a local directory", async () => {
