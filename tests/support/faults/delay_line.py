@@ -3,7 +3,15 @@
 Usage: delay_line.py ADDRESS MILLISECONDS. Packets are routed into a TUN device, and sent on through the
 interface `net` when they are due. The device and its routes disappear when this process exits.
 """
-import collections, fcntl, os, select, socket, struct, subprocess, sys, time
+import collections
+import fcntl
+import os
+import select
+import socket
+import struct
+import subprocess
+import sys
+import time
 
 TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x1, 0x1000
 address, delay = sys.argv[1], int(sys.argv[2]) / 1000
