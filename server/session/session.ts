@@ -127,8 +127,6 @@ export class Session implements Timed, Caller {
   access: Access;
   /** For a session of leases, the client that has sent the current request. */
   sender: ClientProfile | undefined;
-  /** Why the session last lost its connection. */
-  detachCause: "silent" | "disconnected" = "disconnected";
   /** Receives the session's effects. Only set while the session is open. */
   listener: SessionListener | undefined;
   /** The transport of the current or most recent connection. */

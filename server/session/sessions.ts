@@ -345,12 +345,12 @@ export class Sessions {
     const isAbandoned = session.proxy !== undefined &&
       (session.locks.isEmpty || this.#isProxyRunning(session, now) === false);
     if (isAbandoned) return this.end(session, SERVER_STOPPED);
-    const outcome = session.detachCause = listener.hasTimedOut ? "silent" : "disconnected";
     if (session.graceMs > 0) {
       const dueMs = (listener.lastHeardMs ?? now) + session.graceMs;
       if (dueMs > now) return this.#startGracePeriod(session, dueMs);
       return this.end(session, { outcome: "silent", why: `for ${session.graceMs / 1_000} s` });
     }
+    const outcome = listener.hasTimedOut ? "silent" : "disconnected";
     if (!listener.forwarding?.isBroken) return this.end(session, { outcome });
     // The client may still be relying on its locks, for as long as the last pong has promised.
     this.#startGracePeriod(session, now + (session.validForMs ?? 0));
@@ -576,9 +576,9 @@ export interface ResumeOptions {
 }
 
 /** A proxied session, or one without a grace period, is detached only if a daemon has failed. */
-function endingAfterGracePeriod({ graceMs, proxy, detachCause }: Session): Ending {
+function endingAfterGracePeriod({ graceMs, proxy }: Session): Ending {
   if (graceMs === 0 || proxy !== undefined) return SERVER_STOPPED;
-  return { outcome: detachCause, why: `for ${graceMs / 1_000} s` };
+  return { outcome: "disconnected", why: `for ${graceMs / 1_000} s` };
 }
 
 /** Stands in for the listener of a restored lease session until `Leases` has attached its own. */

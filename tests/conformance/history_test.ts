@@ -285,8 +285,25 @@ test("[P-130] a client that stops sending has gone silent, not disconnected", as
   await using peer = await connectRaw(daemon, "tcp", { hello: false });
   await peer.request({ id: 1, op: "hello", version: 1, grace: 1_000 });
   await peer.request({ id: 2, op: "acquire", name: "frozen" });
-  await alice.acquire("frozen");
-  equal((await summary(alice))[0], "frozen EX silent");
+  await using withoutGrace = await connectRaw(daemon, "tcp");
+  await withoutGrace.request({ id: 2, op: "acquire", name: "also frozen" });
+  await alice.acquire(["frozen", "also frozen"]);
+  deepEqual((await summary(alice)).slice(0, 2), ["frozen EX silent", "also frozen EX silent"]);
+}, ["--heartbeat=300ms"]);
+
+test("[P-155] a job over REST is shown as one, and its minimum hold does not fail again", async ({ daemon, alice }) => {
+  const rest = new RestPeer(daemon);
+  const { lock, key } = await rest.acquire({ name: "job", atLeast: 300 });
+  await rest.request(`POST /v1/locks/${lock}/start`, { key, body: { every: "1h" } });
+  await rest.request(`POST /v1/locks/${lock}/finish`, { key, body: { outcome: "failed", exitCode: 3 } });
+  await rest.request(`DELETE /v1/locks/${lock}`, { key });
+  await alice.acquire("job");
+
+  const { entries } = await alice.history();
+  deepEqual(entries.slice(0, 2).map(({ kind, outcome, why }) => [kind, outcome, why]), [
+    ["job", "failed", "exit code 3"],
+    ["job", "released", undefined],
+  ]);
 });
 
 test("[P-130] a lock that is meant to expire is no loss", async ({ alice, losses }) => {

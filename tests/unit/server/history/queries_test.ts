@@ -1,0 +1,72 @@
+// How the histories of two servers are joined after the first has failed.
+import { deepEqual } from "node:assert/strict";
+import type { HistoryPage, TopPage } from "../../../../client/mod.ts";
+import { HistoryDatabase } from "../../../../server/history/database.ts";
+import { IMPORTANCE, type RecordedEntry } from "../../../../server/history/entries.ts";
+import { HistoryQueries } from "../../../../server/history/queries.ts";
+import { HistoryRecorder } from "../../../../server/history/recorder.ts";
+
+const LAST_SEEN = 2_000;
+const TAKEOVER = 20_000;
+const HOLD = { name: "a", mode: "EX", session: "s", request: 1, token: 1, outcome: "held" } as const;
+const GRANTED = { requested: 1_500, granted: 1_500 };
+
+/** Server "old" has written {@link HOLD} and failed. Server "new" has restored it as `restored`. */
+function afterFailover(restored: Partial<RecordedEntry>) {
+  const stack = new DisposableStack();
+  const open = (server: string, from: number, to: number, entry: RecordedEntry) => {
+    const database = stack.adopt(new HistoryDatabase(":memory:"), (database) => database.close());
+    const records = [{ entries: [entry], importance: IMPORTANCE.notable, key: 1 }];
+    database.write({ period: { server, from, to }, records, gaps: [] });
+    return database;
+  };
+  const old = open("old", 1_000, LAST_SEEN, { ...HOLD, ...GRANTED });
+  old.endPeriod("crashed");
+  const own = open("new", TAKEOVER, TAKEOVER, { ...HOLD, ...GRANTED, restored: TAKEOVER, ...restored });
+  const clock = { now: () => TAKEOVER, wallMs: () => TAKEOVER };
+  const storage = {
+    write: () => Promise.resolve(),
+    endPeriod() {},
+    query: (query: Parameters<typeof own.query>[0]) => Promise.resolve(own.query(query)),
+    close: () => Promise.resolve(),
+  };
+  const recorder = new HistoryRecorder({
+    storage,
+    clock,
+    serverName: "new",
+    whenConfirmed: (write) => write(),
+  });
+  stack.defer(() => recorder.close());
+  const queries = new HistoryQueries({
+    storage,
+    recorder,
+    clock,
+    ageMsMax: Infinity,
+    terms: new Map(),
+    queryStandbys: (query) => Promise.resolve([old.query(query)]),
+  });
+  const request = { id: 1, name: "*", limit: 10 };
+  return Object.assign(stack, {
+    history: () => queries.execute({ ...request, op: "history" }, null) as Promise<HistoryPage>,
+    top: () => queries.execute({ ...request, op: "top" }, null) as Promise<TopPage>,
+  });
+}
+
+Deno.test("[P-134] [P-135] a restored lock is one entry and one grant, and the gap lasts until the takeover", async () => {
+  using servers = afterFailover({});
+  const { entries, gaps } = await servers.history();
+
+  deepEqual(entries.map(({ granted, outcome }) => [granted, outcome]), [[1_500, "held"]]);
+  deepEqual(gaps.map(({ from, to }) => [from, to]), [[LAST_SEEN, TAKEOVER]]);
+  deepEqual((await servers.top()).names.map(({ grants }) => grants), [1]);
+});
+
+Deno.test("[P-134] an attempt that began in a gap does not overlap the one that it has replaced", async () => {
+  using servers = afterFailover({ token: 2 });
+  const { entries } = await servers.history();
+
+  deepEqual(entries.map(({ token, granted, ended, outcome }) => [token, granted, ended, outcome]), [
+    [1, 1_500, LAST_SEEN, "unknown"],
+    [2, LAST_SEEN, undefined, "held"],
+  ]);
+});
