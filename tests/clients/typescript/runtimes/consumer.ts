@@ -72,6 +72,8 @@ import {
   type OnceResult,
   type Party,
   type PartyRef,
+  type RecoveryCause,
+  type RecoveryStatus,
   type ReleaseFailedEvent,
   type RenewOptions,
   type Requester,
@@ -127,7 +129,14 @@ export interface Everything {
   ];
   readonly parties: readonly [CycleParty, ExplainedHolder, ExplainedWaiter, Party, PartyRef, SessionState];
   readonly names: readonly [ExplainedName, NameReport, NameState, ValueBlock, Labels, DaemonStatus];
-  readonly administration: readonly [BackupSummary, Health, ServerHealth, EtcdMemberHealth];
+  readonly administration: readonly [
+    BackupSummary,
+    RecoveryCause,
+    RecoveryStatus,
+    Health,
+    ServerHealth,
+    EtcdMemberHealth,
+  ];
   readonly history: readonly [
     HistoryBlocker,
     HistoryCoverage,
