@@ -35,11 +35,13 @@ import {
   type Guarantee,
   type Health,
   type HistoryBlocker,
+  type HistoryBucket,
   type HistoryCoverage,
   type HistoryEntry,
   type HistoryGap,
   type HistoryOptions,
   type HistoryOutcome,
+  type HistoryOverview,
   type HistoryPage,
   InvalidRequestError,
   type Job,
@@ -57,6 +59,7 @@ import {
   type Lock,
   LockBusyError,
   LockError,
+  type LockKind,
   type LockListeners,
   LockLostError,
   type LossReason,
@@ -149,6 +152,9 @@ export interface Everything {
     ServerPeriod,
     TopOptions,
     TopPage,
+    HistoryBucket,
+    HistoryOverview,
+    LockKind,
   ];
   readonly jobs: readonly [Job, JobOutcome, JobRun, JobSchedule, JobContext, JobSkipReason];
   readonly leases: readonly [Lease, LeaseOptions, AttemptOptions, RestoreLeaseOptions, RenewOptions];
