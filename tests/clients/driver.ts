@@ -30,7 +30,6 @@ export type Feature = keyof typeof FEATURES;
 export interface ClientUnderTest {
   /** The client's column in `docs/reference/clients.md`. */
   readonly name: string;
-  /** A client with `sessions` gets `distrilock://` addresses, and any other client `http://` addresses. */
   readonly features: readonly Feature[];
   /** Whether the toolchain is installed. If not, the client's scenarios are skipped. */
   isInstalled(): boolean;
@@ -161,8 +160,12 @@ export class Driver implements AsyncDisposable {
     return this.send("cancel", { target: id });
   }
 
+  get pid(): number {
+    return this.#child.pid!;
+  }
+
   signal(signal: Deno.Signal): void {
-    Deno.kill(this.#child.pid!, signal);
+    Deno.kill(this.pid, signal);
   }
 
   /** Makes the driver close its client, and expects a clean exit. */

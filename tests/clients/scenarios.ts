@@ -373,7 +373,6 @@ scenario("[I-5] recovers a grant whose response was dropped", {}, async (stage) 
   const dropped = relay.dropResponses();
   await blocker.release();
   const holder = await eventually("the grant", async () => (await rival.who("a")).held[0]);
-  // Until it has responded, the server withdraws the grant of an HTTP client that disconnects.
   await dropped;
   relay.cut();
   equal((await waiter.succeeds()).token, holder.token);

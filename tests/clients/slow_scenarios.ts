@@ -8,7 +8,7 @@ import { deepEqual, equal, ok } from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Client } from "../../client/mod.ts";
 import type { Driver, Feature } from "./driver.ts";
-import type { Stage } from "./stage.ts";
+import { type Stage, untilWaiting } from "./stage.ts";
 
 interface SlowScenario {
   readonly title: string;
@@ -44,6 +44,16 @@ scenario("[I-14] [P-17] a frozen holder is replaced within 32 s", "sessions", as
   await driver.release(lock).fails("lost");
   equal((await rival.who("a")).heldCount, 1);
   await driver.hold("b");
+});
+
+scenario("[I-14] 20 waiters of a frozen process block a name for one grace period", "sessions", async (stage) => {
+  const { driver, rival } = await stage.start();
+  const blocker = await rival.acquire("a");
+  for (let count = 0; count < 20; count++) driver.acquire("a");
+  await untilWaiting(rival, "a", 20);
+  driver.signal("SIGSTOP");
+  await blocker.release();
+  await expectTakeover(rival);
 });
 
 for (const fault of ["partition", "closeServerSide"] as const) {

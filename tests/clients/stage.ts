@@ -40,10 +40,6 @@ export class Stage implements AsyncDisposable {
     this.#client = client;
   }
 
-  get #isNative(): boolean {
-    return this.#client.features.includes("sessions");
-  }
-
   /** Starts a server, a driver, and a client in this process that competes with the driver. */
   async start(): Promise<{ server: DaemonProcess; driver: Driver; rival: Client }> {
     const server = await this.server();
@@ -53,7 +49,7 @@ export class Stage implements AsyncDisposable {
   /** Like {@link start}, but the driver connects through a proxy that can inject faults. */
   async startWithRelay(): Promise<{ relay: Relay; driver: Driver; rival: Client }> {
     const server = await this.server();
-    const relay = this.#resources.use(await Relay.open(this.#isNative ? server.tcpPort : server.httpPort));
+    const relay = this.#resources.use(await Relay.open(server.tcpPort));
     const driver = await this.driver([{ tcpPort: relay.port, httpPort: relay.port }]);
     return { relay, driver, rival: this.rival(server) };
   }
@@ -95,9 +91,8 @@ export class Stage implements AsyncDisposable {
     return this.#resources.use(createClient(url));
   }
 
-  /** Returns a server's address in the form that the client under test expects. */
-  address({ tcpPort, httpPort }: Ports): string {
-    return this.#isNative ? `distrilock://127.0.0.1:${tcpPort}` : `http://127.0.0.1:${httpPort}`;
+  address({ tcpPort }: Ports): string {
+    return `distrilock://127.0.0.1:${tcpPort}`;
   }
 
   async driver(servers: readonly Ports[]): Promise<Driver> {

@@ -1,5 +1,5 @@
-import com.google.gson.Gson;
-import distrilock.*;
+package distrilock;
+
 import java.io.BufferedReader;
 import java.io.IOException;
 import java.io.InputStreamReader;
@@ -7,114 +7,183 @@ import java.net.HttpURLConnection;
 import java.net.URI;
 import java.nio.charset.StandardCharsets;
 import java.time.Duration;
-import java.util.HashMap;
 import java.util.Locale;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.CountDownLatch;
 
-/** Drives the Java client. See ../README.md for the protocol. */
+/**
+ * Drives the Java client. See ../README.md for the protocol. The driver is in the client's package
+ * only to borrow its JSON codec.
+ */
 public final class JavaDriver {
-  record Request(
-      int id,
-      String op,
-      int target,
-      String name,
-      String[] names,
-      Long waitMs,
-      Long ttlMs,
-      String reason,
-      String mode,
-      Integer slots,
-      String url,
-      String key,
-      String schedule,
-      boolean fail) {}
-
-  private static final Gson JSON = new Gson();
   private final LockClient client;
-  private final Map<Integer, Thread> threads = new ConcurrentHashMap<>();
-  private final Map<Integer, AutoCloseable> held = new ConcurrentHashMap<>();
+  private final Map<Long, Thread> threads = new ConcurrentHashMap<>();
+  private final Map<Long, Granted> held = new ConcurrentHashMap<>();
+  private final Map<Long, CountDownLatch> gates = new ConcurrentHashMap<>();
 
   private JavaDriver(LockClient client) {
     this.client = client;
   }
 
-  public static void main(String[] args) throws IOException {
+  public static void main(String[] args) {
     try (var client = LockClient.create()) {
       var driver = new JavaDriver(client);
       print(0, Map.of());
       var input = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
-      input.lines().forEach(line -> driver.start(JSON.fromJson(line, Request.class)));
+      input.lines().map(Json::parse).forEach(driver::start);
     } catch (LockException e) {
       print(0, describe(e));
     }
   }
 
-  private void start(Request request) {
+  private void start(Message request) {
     var thread = new Thread(() -> respond(request));
-    threads.put(request.id(), thread);
+    thread.setDaemon(true);
+    threads.put(request.number("id"), thread);
     thread.start();
   }
 
-  private void respond(Request request) {
+  private void respond(Message request) {
     try {
-      print(request.id(), execute(request));
+      print(request.number("id"), execute(request));
     } catch (Exception e) {
-      print(request.id(), describe(e));
+      print(request.number("id"), describe(e));
     }
   }
 
-  private Map<String, ?> execute(Request request) throws Exception {
-    switch (request.op()) {
+  private Map<String, ?> execute(Message request) throws Exception {
+    String name = request.string("name");
+    long target = request.number("target");
+    switch (request.string("op")) {
       case "acquire" -> {
-        HeldLock lock = client.acquire(terms(request, request.names()));
-        held.put(request.id(), lock);
-        lock.onLost(error -> print(request.id(), Map.of("event", "lost")));
+        HeldLock lock = client.acquire(terms(request));
+        held.put(request.number("id"), lock);
+        lock.onLost(error -> emit(request, "lost", lock));
         return Map.of("token", lock.token());
       }
-      case "lease" -> {
-        LockRequest terms = terms(request, request.name());
-        return keep(
-            request,
-            request.key() == null ? client.lease(terms) : client.lease(terms, request.key()));
+      case "lease", "restore", "attempt" -> {
+        Lease lease = lease(request);
+        held.put(request.number("id"), lease);
+        return Map.of("token", lease.token(), "key", lease.id().key());
       }
-      case "restore" -> {
-        return keep(request, client.restoreLease(request.name(), request.key()));
+      case "block" -> {
+        return block(request);
       }
       case "once" -> {
-        LockClient.Job<IOException> job =
-            lock -> {
-              if (request.fail()) {
-                throw new IOException("The job failed.");
-              }
-            };
-        return Map.of("ran", client.once(request.name(), Schedule.cron(request.schedule()), job));
+        var schedule = Schedule.cron(request.string("schedule"));
+        return Map.of("ran", client.once(name, schedule, run -> job(request)).ran());
       }
-      case "release" -> held.get(request.target()).close();
-      case "cancel" -> threads.get(request.target()).interrupt();
-      case "renew" ->
-          ((Lease) held.get(request.target())).renew(Duration.ofMillis(request.ttlMs()));
+      case "consume" -> {
+        Lease lease = client.startAttempt(leaseId(request), (int) request.number("attempt"));
+        job(request);
+        lease.release();
+      }
+      case "lead" -> {
+        var candidacy = LockRequest.of(name).reason(request.string("value"));
+        client.lead(candidacy, duration(request, "failoverMs"), lock -> term(request, lock));
+      }
+      case "release" -> release(held.get(target));
+      case "cancel" -> threads.get(target).interrupt();
+      case "proceed" -> gates.get(target).countDown();
+      case "close" -> client.close();
+      case "renew" -> ((Lease) held.get(target)).renew(duration(request, "ttlMs"));
       case "increment" ->
           client.withLock(
-              request.name(), lock -> increment(request.url() + "?token=" + lock.token()));
-      default -> throw new IllegalArgumentException("Unknown operation " + request.op());
+              name, lock -> increment(request.string("url") + "?token=" + lock.token()));
+      default -> throw new IllegalArgumentException("Unknown operation in " + request);
     }
     return Map.of();
   }
 
-  private Map<String, ?> keep(Request request, Lease lease) {
-    held.put(request.id(), lease);
-    return Map.of("token", lease.token(), "key", lease.key());
+  private static void release(Granted granted) {
+    if (granted instanceof Lease lease) {
+      lease.release();
+    } else {
+      ((HeldLock) granted).release();
+    }
   }
 
-  private static LockRequest terms(Request request, String... names) {
-    var terms = LockRequest.of(names);
-    if (request.waitMs() != null) terms = terms.maxWait(Duration.ofMillis(request.waitMs()));
-    if (request.ttlMs() != null) terms = terms.ttl(Duration.ofMillis(request.ttlMs()));
-    if (request.reason() != null) terms = terms.reason(request.reason());
-    if (request.slots() != null) terms = terms.slots(request.slots());
-    if (request.mode() != null) {
-      terms = terms.mode(Mode.valueOf(request.mode().toUpperCase(Locale.ROOT)));
+  private Lease lease(Message request) throws InterruptedException {
+    int attempt = (int) request.number("attempt");
+    if (request.string("op").equals("restore")) {
+      return client.restoreLease(leaseId(request));
+    }
+    if (request.string("op").equals("attempt")) {
+      return request.has("ttlMs")
+          ? client.startAttempt(leaseId(request), attempt, duration(request, "ttlMs"))
+          : client.startAttempt(leaseId(request), attempt);
+    }
+    if (request.has("attempt")) {
+      return client.lease(terms(request), request.string("key"), attempt);
+    }
+    return request.has("key")
+        ? client.lease(terms(request), request.string("key"))
+        : client.lease(terms(request));
+  }
+
+  private Map<String, ?> block(Message request) throws InterruptedException {
+    gates.put(request.number("id"), new CountDownLatch(1));
+    String name = request.string("name");
+    switch (request.string("via")) {
+      case "once" -> client.once(name, Schedule.cron("@yearly"), run -> work(request, run.lock()));
+      case "lead" -> client.lead(name, lock -> work(request, lock));
+      default -> {
+        return client.withLock(terms(request), lock -> work(request, lock));
+      }
+    }
+    return Map.of();
+  }
+
+  private Map<String, ?> work(Message request, HeldLock lock) throws InterruptedException {
+    emit(request, "entered", lock);
+    CountDownLatch gate = gates.get(request.number("id"));
+    try {
+      gate.await();
+    } catch (InterruptedException e) {
+      emit(request, "lost", lock);
+      gate.await();
+    }
+    if (!request.has("inner")) {
+      return Map.of();
+    }
+    return Map.of("token", client.withLock(terms(request.object("inner")), HeldLock::token));
+  }
+
+  private static void term(Message request, HeldLock lock) throws InterruptedException {
+    emit(request, "elected", lock);
+    try {
+      Thread.sleep(Long.MAX_VALUE);
+    } finally {
+      emit(request, "lost", lock);
+    }
+  }
+
+  private static void job(Message request) throws IOException {
+    if (request.isTrue("fail")) {
+      throw new IOException("The job failed.");
+    }
+  }
+
+  private static LeaseId leaseId(Message request) {
+    return new LeaseId(request.string("name"), request.string("key"), request.number("token"));
+  }
+
+  private static Duration duration(Message request, String field) {
+    return Duration.ofMillis(request.number(field));
+  }
+
+  private static LockRequest terms(Message request) {
+    var terms =
+        request.has("names")
+            ? LockRequest.of(request.list("names").toArray(String[]::new))
+            : LockRequest.of(request.string("name"));
+    if (request.has("waitMs")) terms = terms.maxWait(duration(request, "waitMs"));
+    if (request.has("ttlMs")) terms = terms.ttl(duration(request, "ttlMs"));
+    if (request.has("reason")) terms = terms.reason(request.string("reason"));
+    if (request.has("slots")) terms = terms.slots((int) request.number("slots"));
+    if (request.has("mode")) {
+      terms = terms.mode(Mode.valueOf(request.string("mode").toUpperCase(Locale.ROOT)));
     }
     return terms;
   }
@@ -142,13 +211,18 @@ public final class JavaDriver {
     if (error instanceof LockLostException) return "lost";
     if (error instanceof InvalidRequestException) return "invalid";
     if (error instanceof AccessDeniedException) return "denied";
+    if (error instanceof DeadlockException) return "deadlock";
     if (error instanceof InterruptedException) return "cancelled";
     return "other";
   }
 
-  private static void print(int id, Map<String, ?> fields) {
-    var message = new HashMap<String, Object>(fields);
-    message.put("id", id);
-    System.out.println(JSON.toJson(message));
+  private static void emit(Message request, String event, HeldLock lock) {
+    print(request.number("id"), Map.of("event", event, "token", lock.token()));
+  }
+
+  private static void print(long id, Map<String, ?> fields) {
+    var message = Json.object("id", id);
+    message.putAll(fields);
+    System.out.println(Json.write(new StringBuilder(), message));
   }
 }

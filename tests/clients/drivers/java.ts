@@ -1,17 +1,17 @@
 /**
- * Declares the Java client, and builds it with Maven.
+ * Declares the Java client, and builds it and the programs that use it.
  *
  * @module
  */
 import { equal } from "node:assert/strict";
-import { spawnSync } from "node:child_process";
-import { cpSync } from "node:fs";
+import { globSync } from "node:fs";
 import { fileURLToPath } from "node:url";
-import { runTool } from "../../support/tools.ts";
-import type { ClientUnderTest } from "../driver.ts";
+import { hasTool, runTool } from "../../support/tools.ts";
+import { type ClientUnderTest, type Feature, FEATURES } from "../driver.ts";
 
-const SOURCE = fileURLToPath(new URL("../../../client/java", import.meta.url));
+export const JAVA_CLIENT = fileURLToPath(new URL("../../../client/java", import.meta.url));
 const REPOSITORY = fileURLToPath(new URL("../../../dist/toolbox/maven", import.meta.url));
+const DEPENDENCY_PLUGIN = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1";
 /** These JVMs are short-lived, so the optimizing compiler would only cost time. */
 export const JVM_FLAGS = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"];
 
@@ -22,47 +22,54 @@ export async function run(command: readonly string[], variables: readonly string
   return result.text;
 }
 
-/** Runs Maven in a copy of the project. */
-export function maven(project: string, goal: string, variables: readonly string[] = []): Promise<string> {
-  const options = [`-Dmaven.repo.local=${REPOSITORY}`, "-Dmaven.compiler.failOnWarning", "-DforkCount=0"];
+/** Runs Maven on a project's directory. */
+export function maven(
+  project: string,
+  args: readonly string[],
+  variables: readonly string[] = [],
+): Promise<string> {
+  Deno.mkdirSync(REPOSITORY, { recursive: true });
+  const options = ["-B", "-ntp", `-Dmaven.repo.local=${REPOSITORY}`, "-f", project];
   // Maven 3.8 does not lock its repository, which concurrent test files share.
-  const command = ["flock", REPOSITORY, "mvn", "-B", "-ntp", "-f", project, ...options, goal];
+  const command = ["flock", REPOSITORY, "mvn", ...options, ...args];
   return run(command, [`MAVEN_OPTS=${JVM_FLAGS.join(" ")}`, ...variables]);
 }
 
-interface Build {
-  readonly project: string;
-  /** The client, the driver and Gson, but none of the optional dependencies. */
-  readonly classPath: string;
+/** Downloads the dependencies of a project, and returns their class path. `options` go to Maven. */
+export async function dependenciesOf(project: string, options: readonly string[] = []): Promise<string> {
+  const file = `${buildDirectory()}/class-path`;
+  await maven(project, [...options, `-Dmdep.outputFile=${file}`, `${DEPENDENCY_PLUGIN}:build-classpath`]);
+  return Deno.readTextFileSync(file);
 }
 
-let build: Promise<Build> | undefined;
-
-/** Compiles a copy of the client once per test file, so that no build replaces classes that are in use. */
-export function compiled(): Promise<Build> {
-  return build ??= compile();
+/** Returns a new directory that lasts until this process exits. */
+export function buildDirectory(): string {
+  const path = Deno.makeTempDirSync({ prefix: "distrilock-java-" });
+  addEventListener("unload", () => Deno.removeSync(path, { recursive: true }));
+  return path;
 }
 
-async function compile(): Promise<Build> {
-  const project = Deno.makeTempDirSync({ prefix: "distrilock-java-" });
-  addEventListener("unload", () => Deno.removeSync(project, { recursive: true }));
-  for (const part of ["pom.xml", "src"]) {
-    cpSync(`${SOURCE}/${part}`, `${project}/${part}`, { recursive: true });
-  }
-  Deno.copyFileSync(`${import.meta.dirname}/JavaDriver.java`, `${project}/src/main/java/JavaDriver.java`);
-  Deno.mkdirSync(REPOSITORY, { recursive: true });
-  await maven(project, "compiler:compile");
-  const version = /gson<\/artifactId>\s*<version>([^<]+)/.exec(Deno.readTextFileSync(`${project}/pom.xml`))
-    ?.[1];
-  return {
-    project,
-    classPath: `${project}/target/classes:${REPOSITORY}/com/google/code/gson/gson/${version}/*`,
-  };
+/** Compiles the sources that match the glob patterns, and returns a class path with them and `classPath`. */
+export async function javac(patterns: readonly string[], classPath?: string): Promise<string> {
+  const output = buildDirectory();
+  const options = [...JVM_FLAGS.map((flag) => `-J${flag}`), "-encoding", "UTF-8", "-proc:none", "-d", output];
+  await run(["javac", ...options, "-cp", classPath ?? output, ...globSync([...patterns])]);
+  return classPath ? `${output}:${classPath}` : output;
+}
+
+let core: Promise<string> | undefined;
+
+/** Compiles the driver and the client without its adapters, and with no library on the class path. */
+export function compiledCore(): Promise<string> {
+  return core ??= javac([
+    `${JAVA_CLIENT}/src/main/java/distrilock/*.java`,
+    `${import.meta.dirname}/JavaDriver.java`,
+  ]);
 }
 
 export const JAVA: ClientUnderTest = {
   name: "Java",
-  features: ["modes", "semaphores", "names", "cancel", "jobs", "leases"],
-  isInstalled: () => spawnSync("sh", ["-c", "command -v mvn && command -v javac"]).status === 0,
-  build: async () => ["java", ...JVM_FLAGS, "-cp", (await compiled()).classPath, "JavaDriver"],
+  features: Object.keys(FEATURES) as Feature[],
+  isInstalled: () => hasTool("javac"),
+  build: async () => ["java", ...JVM_FLAGS, "-cp", await compiledCore(), "distrilock.JavaDriver"],
 };

@@ -1,12 +1,12 @@
 package distrilock;
 
-/** A name, an option or the configuration is invalid. */
-public final class InvalidRequestException extends LockException {
-  InvalidRequestException(String message, Throwable cause) {
-    super("BAD_REQUEST", message, cause);
+/** A name, option or setting is invalid. Retrying cannot help. */
+public class InvalidRequestException extends LockException {
+  public InvalidRequestException(String message) {
+    this(message, null);
   }
 
-  InvalidRequestException(String message) {
-    this(message, null);
+  public InvalidRequestException(String message, Throwable cause) {
+    super("BAD_REQUEST", message, cause);
   }
 }

@@ -1,26 +1,18 @@
 package distrilock;
 
-import com.google.gson.JsonObject;
-import distrilock.Transport.Call;
-import java.lang.System.Logger.Level;
-import java.net.URLEncoder;
-import java.nio.charset.StandardCharsets;
+import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
-import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
-import java.util.Set;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.Future;
-import java.util.concurrent.locks.Lock;
-import java.util.function.Function;
+import java.util.concurrent.locks.ReadWriteLock;
 import java.util.function.Supplier;
 import javax.net.ssl.SSLContext;
 
 /**
- * A distrilock client. Share one between all threads. It connects on first use.
+ * A distrilock client. Share one between all threads. It connects on first use, and needs one
+ * connection and a few threads for any number of locks and waiters.
  *
  * <pre>{@code
  * try (var client = LockClient.create();
@@ -29,124 +21,107 @@ import javax.net.ssl.SSLContext;
  * }
  * }</pre>
  *
- * <p>Every request can throw {@link InvalidRequestException}, {@link AccessDeniedException} and,
- * after the connect timeout, {@link UnavailableException}.
+ * <p>Every request can throw {@link InvalidRequestException}, {@link AccessDeniedException} and
+ * {@link UnavailableException}. An interrupt withdraws a waiting request.
  */
-public final class LockClient implements AutoCloseable {
-  private static final int JOB_ERROR_LENGTH_MAX = 2_048;
-
+public interface LockClient extends AutoCloseable {
   /** Code that runs under a lock and returns a result. */
   @FunctionalInterface
-  public interface Work<T, E extends Exception> {
+  interface Work<T, E extends Exception> {
     T run(HeldLock lock) throws E, InterruptedException;
   }
 
   /** One run of a scheduled job. */
   @FunctionalInterface
-  public interface Job<E extends Exception> {
+  interface Job<E extends Exception> {
+    void run(JobRun run) throws E, InterruptedException;
+  }
+
+  /** One term as the leader. */
+  @FunctionalInterface
+  interface Term<E extends Exception> {
     void run(HeldLock lock) throws E, InterruptedException;
   }
 
-  private final Transport transport;
-  private final Map<String, Object> profile;
-  private final Set<HeldLock> locks = ConcurrentHashMap.newKeySet();
-  private final Map<ThreadLock.Owner, ThreadLock.Hold> holds = new ConcurrentHashMap<>();
-
-  /** The calls in progress, each with a future for its end. */
-  private final Map<Acquisition, Future<?>> pending = new ConcurrentHashMap<>();
-
-  private volatile boolean closed;
-
-  private LockClient(Builder builder) {
-    var settings = Settings.resolve(builder.servers, builder.accessKey, builder.sslContext);
-    transport = new Transport(settings, builder.connectTimeout.toMillis());
-    profile = Map.of("name", builder.name, "pid", ProcessHandle.current().pid());
-  }
-
   /** Creates a client from the {@code DISTRILOCK_*} variables and the client config file. */
-  public static LockClient create() {
+  static LockClient create() {
     return builder().build();
   }
 
-  public static Builder builder() {
+  static Builder builder() {
     return new Builder();
   }
 
   /** Waits for an exclusive lock. */
-  public HeldLock acquire(String name) throws InterruptedException {
+  default HeldLock acquire(String name) throws InterruptedException {
     return acquire(LockRequest.of(name));
   }
 
   /**
-   * Waits for a lock, which is then renewed until you close it.
+   * Waits for a lock, which you must release. Until then it belongs to this thread: {@link #close}
+   * waits for it, and it is not reentrant. To hand a lock over, use {@link #acquireAsync}.
    *
    * @throws LockBusyException after the request's {@code maxWait}
-   * @throws InterruptedException if the thread is interrupted. The request is withdrawn.
+   * @throws DeadlockException if the request could wait for a lock of this thread
    */
-  public HeldLock acquire(LockRequest request) throws InterruptedException {
-    return acquire(
-        request,
-        null,
-        lease -> {
-          var lock = new HeldLock(lease, locks::remove);
-          synchronized (lock) {
-            locks.add(lock);
-            lock.schedule();
-          }
-          return lock;
-        });
-  }
+  HeldLock acquire(LockRequest request) throws InterruptedException;
 
   /** Returns an exclusive lock, or nothing if it is busy. */
-  public Optional<HeldLock> tryAcquire(String name) {
+  default Optional<HeldLock> tryAcquire(String name) {
     return tryAcquire(LockRequest.of(name));
   }
 
   /** Returns a lock, or nothing if it is busy. Ignores the request's {@code maxWait}. */
-  public Optional<HeldLock> tryAcquire(LockRequest request) {
-    try {
-      return Optional.of(Tasks.uninterruptibly(() -> acquire(request.maxWait(Duration.ZERO))));
-    } catch (LockBusyException e) {
-      return Optional.empty();
-    }
-  }
+  Optional<HeldLock> tryAcquire(LockRequest request);
+
+  /**
+   * Waits for a lock that belongs to no thread. Cancelling this future or completing it, as {@code
+   * orTimeout} does, withdraws the request. Cancelling a dependent future does not. All futures of
+   * a client complete on one thread, so give an executor to stages that block.
+   */
+  CompletableFuture<HeldLock> acquireAsync(LockRequest request);
 
   /** Like {@link #withLock(LockRequest, Work)}, with an exclusive lock. */
-  public <T, E extends Exception> T withLock(String name, Work<T, E> work)
+  default <T, E extends Exception> T withLock(String name, Work<T, E> work)
       throws E, InterruptedException {
     return withLock(LockRequest.of(name), work);
   }
 
   /**
-   * Runs work in this thread under a lock, and interrupts it if the lock is lost.
+   * Runs work in this thread under a lock, and interrupts it if the lock is lost. A nested call
+   * uses the outer lock if both could be held together, as two shared locks can.
    *
    * @throws LockLostException if the lock was lost, with any exception of the work as its cause
+   * @see #acquire(LockRequest)
    */
-  public <T, E extends Exception> T withLock(LockRequest request, Work<T, E> work)
-      throws E, InterruptedException {
-    try (HeldLock lock = acquire(request)) {
-      return lock.guard(work);
-    }
-  }
+  <T, E extends Exception> T withLock(LockRequest request, Work<T, E> work)
+      throws E, InterruptedException;
 
   /** Like {@link #asLock(LockRequest)}, with an exclusive lock. */
-  public Lock asLock(String name) {
+  default FencedLock asLock(String name) {
     return asLock(LockRequest.of(name));
   }
 
   /**
-   * Returns a reentrant {@link Lock} without conditions. This client's instances for the same names
-   * are interchangeable. After a loss, reentering and the last {@code unlock} throw {@link
-   * LockLostException}.
+   * Returns a reentrant lock. This client's instances for the same names and mode are
+   * interchangeable. With a {@code maxWait}, {@code lock()} can throw {@link LockBusyException}.
    */
-  public Lock asLock(LockRequest request) {
-    return new ThreadLock(this, request, holds);
-  }
+  FencedLock asLock(LockRequest request);
 
-  /** Waits for a lease with a random key. It is not renewed, and outlives this client. */
-  public Lease lease(LockRequest request) throws InterruptedException {
-    return acquire(request, null, lease -> lease);
-  }
+  /** Returns a reentrant lock that is interchangeable only with those of an equal scope. */
+  FencedLock asLock(LockRequest request, Object scope);
+
+  /**
+   * Returns a shared and an exclusive {@link FencedLock}. A writer may take the read lock, and
+   * downgrades by releasing the write lock. An upgrade throws {@link DeadlockException}.
+   */
+  ReadWriteLock asReadWriteLock(String name);
+
+  /**
+   * Waits for a lease with a random key. The request needs a {@code ttl}. This fails like {@link
+   * #acquire(LockRequest)}, but a waiter queues again after a reconnect.
+   */
+  Lease lease(LockRequest request) throws InterruptedException;
 
   /**
    * Waits for a lease with your own key, or extends the one that the key already holds to at least
@@ -154,180 +129,162 @@ public final class LockClient implements AutoCloseable {
    *
    * @param key 1 to 255 printable ASCII characters without spaces
    */
-  public Lease lease(LockRequest request, String key) throws InterruptedException {
-    return acquire(request, Objects.requireNonNull(key), lease -> lease);
-  }
+  Lease lease(LockRequest request, String key) throws InterruptedException;
+
+  /** Also starts an attempt, as {@link #startAttempt(LeaseId, int)} does. */
+  Lease lease(LockRequest request, String key, int attempt) throws InterruptedException;
 
   /**
-   * Returns a lease that was acquired earlier, possibly by another process.
+   * Returns a lease that was acquired earlier, possibly by another process, without renewing it.
    *
-   * @throws LockLostException if the key does not hold the name
+   * @throws LockLostException if the lease has ended, or has an attempt with another token
    */
-  public Lease restoreLease(String name, String key) {
-    checkOpen();
-    String path = "/v1/lease?name=" + URLEncoder.encode(name, StandardCharsets.UTF_8);
-    return new Lease(transport, key, transport.call(new Call("GET", path, key, null)));
-  }
+  Lease restoreLease(LeaseId id);
 
   /**
-   * Runs a job unless it has already succeeded in the current period. If another client is running
-   * it, this waits until the period ends, and takes over if that run fails. A loss interrupts the
-   * job as in {@link #withLock(LockRequest, Work)}.
+   * Takes a lease over for one delivery of a queued job. The attempt has a higher token, and
+   * earlier attempts can no longer renew or release the lease. Release it only if the job has
+   * succeeded, because a retry needs it.
    *
-   * @return whether this call ran the job
+   * @param attempt your queue's number for the delivery, from 0. A repeat returns the same token.
+   * @throws LockLostException if a later attempt has started, or the lease has ended
    */
-  public <E extends Exception> boolean once(String name, Schedule schedule, Job<E> job)
+  Lease startAttempt(LeaseId id, int attempt);
+
+  /** Also extends the lease to at least {@code ttl}, instead of its current TTL. */
+  Lease startAttempt(LeaseId id, int attempt, Duration ttl);
+
+  /** Like {@link #once(LockRequest, Schedule, Job)}, with default options. */
+  default <E extends Exception> JobResult once(String name, Schedule schedule, Job<E> job)
       throws E, InterruptedException {
-    checkOpen();
-    long invokedMs = Tasks.nowMs();
-    JsonObject period =
-        transport
-            .call(new Call("POST", "/v1/jobs/period", null, schedule.fields(invokedMs)))
-            .body();
-    HeldLock lock;
-    try {
-      lock =
-          acquire(LockRequest.of(name).maxWait(Duration.ofMillis(period.get("wait").getAsLong())));
-    } catch (LockBusyException e) {
-      return false;
-    }
-    try (lock) {
-      JsonObject start =
-          transport.call(lock.lease.call("POST", "/start", schedule.fields(invokedMs))).body();
-      if (start.has("warning")) {
-        Tasks.LOG.log(Level.WARNING, start.get("warning").getAsString());
-      }
-      boolean isDue = start.get("run").getAsBoolean();
-      if (isDue) {
-        runAndRecord(lock, job);
-      }
-      return isDue;
-    }
+    return once(LockRequest.of(name), schedule, job);
   }
 
   /**
-   * Fails waiting calls, reports open locks as lost, and releases them. Leases are not affected.
+   * Runs a job as {@link #withLock(LockRequest, Work)} does, unless it has succeeded in the current
+   * period. While another client runs it, this waits until the period ends, and takes over if that
+   * run fails. A success that cannot be recorded throws and may be repeated, so make the job
+   * idempotent.
+   */
+  <E extends Exception> JobResult once(LockRequest request, Schedule schedule, Job<E> job)
+      throws E, InterruptedException;
+
+  /** Like {@link #lead(LockRequest, Duration, Term)}, with a failover of 15 s. */
+  default <E extends Exception> void lead(String name, Term<E> term)
+      throws E, InterruptedException {
+    lead(LockRequest.of(name), Election.DEFAULT_FAILOVER, term);
+  }
+
+  /**
+   * Campaigns for a name, and runs each term as the leader in this thread. A loss interrupts the
+   * term. After that, or if the term returns, this campaigns again. It retries through outages and
+   * logs them, and ends only with an exception. To resign, interrupt the thread.
    *
-   * <p>A lock that another thread holds through {@code withLock}, {@code once} or {@code asLock}
-   * ends only when that thread releases it or its TTL runs out. This waits up to 2 s for the thread.
+   * @param request the name, and a {@code reason} to publish, such as the leader's address
+   * @param failover the longest time until a leader that has failed is replaced, at least 1.5 s. A
+   *     leader outlasts a server outage of about half that time.
+   */
+  <E extends Exception> void lead(LockRequest request, Duration failover, Term<E> term)
+      throws E, InterruptedException;
+
+  /** Returns the holders and waiters of a name. That may be out of date when you read it. */
+  LockReport who(String name);
+
+  /** Throws unless a server responds and accepts the access key. Takes at most 2 s. */
+  void ping();
+
+  /**
+   * Reports all locks as lost, and fails waiting and later requests. Leases are not affected.
+   *
+   * <p>A lock that another live thread has acquired is freed when that thread releases it. After 10
+   * s, this logs a warning and leaves the lock to expire, as if the JVM had crashed. Other locks
+   * are freed at once. Inside {@code withLock}, {@code once} or {@code lead}, this does not wait.
    */
   @Override
-  public void close() {
-    closed = true;
-    pending.keySet().forEach(Acquisition::abort);
-    awaitAll(pending.values());
-    awaitAll(List.copyOf(locks).stream().map(HeldLock::abandon).toList());
-  }
-
-  private void awaitAll(Iterable<? extends Future<?>> futures) {
-    long untilMs = Tasks.nowMs() + transport.connectTimeoutMs;
-    futures.forEach(future -> Tasks.awaitUninterruptibly(future, untilMs - Tasks.nowMs()));
-  }
-
-  /**
-   * The call counts as pending until {@code adopt} returns, so that {@link #close} misses no lock.
-   */
-  private <T> T acquire(LockRequest request, String key, Function<Lease, T> adopt)
-      throws InterruptedException {
-    var acquisition = new Acquisition(transport, request, profile, key);
-    var ended = new CompletableFuture<Void>();
-    pending.put(acquisition, ended);
-    try {
-      checkOpen();
-      return adopt.apply(acquisition.run());
-    } finally {
-      pending.remove(acquisition);
-      ended.complete(null);
-    }
-  }
-
-  private <E extends Exception> void runAndRecord(HeldLock lock, Job<E> job)
-      throws E, InterruptedException {
-    try {
-      lock.<Void, E>guard(
-          held -> {
-            job.run(held);
-            return null;
-          });
-    } catch (Exception e) {
-      String outcome = e instanceof InterruptedException ? "interrupted" : "failed";
-      String error = e.toString();
-      try {
-        finish(
-            lock,
-            Map.of(
-                "outcome",
-                outcome,
-                "error",
-                error.substring(0, Math.min(error.length(), JOB_ERROR_LENGTH_MAX))));
-      } catch (LockException unrecorded) {
-        e.addSuppressed(unrecorded);
-      }
-      throw e;
-    }
-    finish(lock, Map.of("outcome", "succeeded"));
-  }
-
-  private void finish(HeldLock lock, Map<String, String> result) {
-    lock.checkHeld();
-    transport.call(lock.lease.call("POST", "/finish", result), lock.lease.remaining().toMillis());
-  }
-
-  private void checkOpen() {
-    if (closed) {
-      throw LockException.clientClosed();
-    }
-  }
+  void close();
 
   /** Settings that take precedence over the environment and the client config file. */
-  public static final class Builder {
-    private String servers;
-    private Supplier<String> accessKey;
-    private SSLContext sslContext;
-    private Duration connectTimeout = Duration.ofSeconds(10);
-    private String name = programName();
+  final class Builder {
+    List<String> servers;
+    Supplier<String> accessKey;
+    Supplier<SSLContext> sslContext;
+    String name;
+    String prefix = "";
+    long graceMs = 30_000;
+    long connectTimeoutMs = 10_000;
+    boolean closesOnExit = true;
 
     private Builder() {}
 
     /**
-     * Sets the addresses in failover order, such as {@code https://locks1:13124}. Default: {@code
-     * DISTRILOCK_SERVER}.
+     * Sets the addresses in failover order: {@code distrilock://host[:port]} or, for TLS, {@code
+     * distrilocks://host[:port]}. Default: {@code DISTRILOCK_SERVER}, or this machine.
      */
     public Builder servers(String... addresses) {
-      servers = String.join(",", addresses);
-      return this;
-    }
-
-    /**
-     * Sets the source of the access key, which is called for each request. Default: {@code
-     * DISTRILOCK_ACCESS_KEY_FILE}.
-     */
-    public Builder accessKey(Supplier<String> accessKey) {
-      this.accessKey = accessKey;
-      return this;
-    }
-
-    /** Sets whom to trust. Default: {@code DISTRILOCK_CA_FILE}, or else the JVM's trust store. */
-    public Builder sslContext(SSLContext sslContext) {
-      this.sslContext = sslContext;
-      return this;
-    }
-
-    /**
-     * Sets how long a request waits for a server to become reachable, up to a day. Default: 10 s.
-     */
-    public Builder connectTimeout(Duration timeout) {
-      if (timeout.isNegative() || timeout.isZero() || timeout.compareTo(Duration.ofDays(1)) > 0) {
-        throw new InvalidRequestException(
-            "connectTimeout must be positive and at most a day, but is " + timeout + ".");
+      if (addresses.length == 0) {
+        throw new InvalidRequestException("servers requires at least one address.");
       }
-      connectTimeout = timeout;
+      servers = List.of(addresses);
       return this;
     }
 
-    /** Sets the name that operators see. Default: the main class or JAR. */
+    /** Sets the access key, for each connection. Default: {@code DISTRILOCK_ACCESS_KEY_FILE}. */
+    public Builder accessKey(Supplier<String> accessKey) {
+      this.accessKey = Objects.requireNonNull(accessKey, "accessKey");
+      return this;
+    }
+
+    /** Trusts the CAs in a PEM file. Default: {@code DISTRILOCK_CA_FILE}, or the JVM's CAs. */
+    public Builder caFile(Path path) {
+      sslContext = Settings.caFile(path);
+      return this;
+    }
+
+    /** Sets up TLS yourself, instead of {@link #caFile}. */
+    public Builder sslContext(SSLContext context) {
+      Objects.requireNonNull(context, "context");
+      sslContext = () -> context;
+      return this;
+    }
+
+    /** Sets the name that operators and other clients see. Default: the main class or JAR. */
     public Builder name(String name) {
-      this.name = Objects.requireNonNull(name);
+      this.name = Objects.requireNonNull(name, "name");
+      return this;
+    }
+
+    /** Adds a prefix, such as {@code billing/}, to the names that you pass. */
+    public Builder prefix(String prefix) {
+      this.prefix = Objects.requireNonNull(prefix, "prefix");
+      return this;
+    }
+
+    /**
+     * Sets how long the server keeps locks and queue positions after it last heard from the client,
+     * and therefore how long a crashed JVM blocks others. With zero, locks end with the connection,
+     * and only fencing protects the resource. Otherwise it is at least 1 s. Default: 30 s.
+     */
+    public Builder grace(Duration grace) {
+      long ms = Moment.toMs("grace", grace);
+      if (ms > 0 && ms < 1_000) {
+        throw new InvalidRequestException("grace must be zero or at least 1 s, but is " + grace);
+      }
+      graceMs = ms;
+      return this;
+    }
+
+    /** Sets how long a request waits for a server to become reachable. Default: 10 s. */
+    public Builder connectTimeout(Duration timeout) {
+      connectTimeoutMs = LockRequest.toLifetimeMs("connectTimeout", timeout);
+      return this;
+    }
+
+    /**
+     * Sets whether a shutdown hook closes the client. Hooks run concurrently, so turn this off if
+     * your own hook needs locks, and close the client there. Default: true.
+     */
+    public Builder closeOnExit(boolean closesOnExit) {
+      this.closesOnExit = closesOnExit;
       return this;
     }
 
@@ -337,12 +294,7 @@ public final class LockClient implements AutoCloseable {
      * @throws InvalidRequestException if an address or a file is invalid
      */
     public LockClient build() {
-      return new LockClient(this);
-    }
-
-    private static String programName() {
-      String program = System.getProperty("sun.java.command", "java").split(" ")[0];
-      return program.replaceFirst(".*[/\\\\]", "");
+      return new DefaultLockClient(this);
     }
   }
 }

@@ -1,32 +1,62 @@
 package distrilock;
 
+import java.util.List;
+
 /** The base class of the client's errors. Match on the subclass or the code, never the message. */
 public class LockException extends RuntimeException {
   private final String code;
 
-  LockException(String code, String message, Throwable cause) {
+  /** The cause may be null. */
+  public LockException(String code, String message, Throwable cause) {
     super(message, cause);
     this.code = code;
   }
 
-  /** Returns a code from {@code docs/reference/errors.md}, such as {@code DEADLOCK}. */
+  /** Returns a code from {@code docs/reference/errors.md}, such as {@code LIMIT}. */
   public String code() {
     return code;
   }
 
+  boolean is(String other) {
+    return code.equals(other);
+  }
+
+  boolean isCausedBy(Class<? extends Throwable> type) {
+    Throwable cause = getCause();
+    while (cause != null && !type.isInstance(cause)) {
+      cause = cause.getCause();
+    }
+    return cause != null;
+  }
+
+  /** Returns an equal error with the caller's stack trace, instead of a background thread's. */
+  LockException copy() {
+    List<Party> blockedBy = this instanceof LockBusyException busy ? busy.blockedBy() : List.of();
+    return of(code, getMessage(), getCause(), blockedBy);
+  }
+
   static LockException of(String code, String message) {
+    return of(code, message, null, List.of());
+  }
+
+  static LockException of(String code, String message, Throwable cause, List<Party> blockedBy) {
     return switch (code) {
-      case "BUSY", "TIMEOUT" -> new LockBusyException(code, message);
-      case "NOT_HELD", "STALE_TOKEN" -> new LockLostException(message, null);
-      case "BAD_REQUEST" -> new InvalidRequestException(message);
-      case "UNAUTHENTICATED", "DENIED" -> new AccessDeniedException(code, message);
+      case "BUSY", "TIMEOUT" -> new LockBusyException(code, message, blockedBy);
+      case "NOT_HELD", "STALE_TOKEN" -> new LockLostException(code, message, cause);
+      case "BAD_REQUEST" -> new InvalidRequestException(message, cause);
+      case "DEADLOCK" -> new DeadlockException(message, cause);
+      case "UNAUTHENTICATED", "DENIED" -> new AccessDeniedException(code, message, cause);
       case "UNREACHABLE", "SESSION_GONE", "STORE_UNAVAILABLE", "DRAINING" ->
-          new UnavailableException(code, message, null);
-      default -> new LockException(code, message, null);
+          new UnavailableException(code, message, cause);
+      default -> new LockException(code, message, cause);
     };
   }
 
   static LockException clientClosed() {
-    return of("SESSION_GONE", "The client is closed.");
+    return of("SESSION_GONE", "The client was closed.");
+  }
+
+  static LockException noResponse() {
+    return of("UNREACHABLE", "No response from the server.");
   }
 }

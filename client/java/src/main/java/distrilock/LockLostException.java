@@ -1,8 +1,16 @@
 package distrilock;
 
-/** The lock ended before you released it, so part of your work may have run unprotected. */
-public final class LockLostException extends LockException {
-  LockLostException(String message, Throwable cause) {
-    super("NOT_HELD", message, cause);
+/** A lock or lease ended before it was released. Someone else may hold it now. */
+public class LockLostException extends LockException {
+  public LockLostException(String message) {
+    this(message, null);
+  }
+
+  public LockLostException(String message, Throwable cause) {
+    this("NOT_HELD", message, cause);
+  }
+
+  LockLostException(String code, String message, Throwable cause) {
+    super(code, message, cause);
   }
 }

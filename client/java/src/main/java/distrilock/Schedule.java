@@ -4,37 +4,96 @@ import java.time.Duration;
 import java.time.ZoneId;
 import java.util.HashMap;
 import java.util.Map;
+import java.util.function.LongSupplier;
 
-/** When a job is due. See {@link LockClient#once}. */
+/**
+ * When a job is due, as an immutable value. See {@link LockClient#once} and {@code
+ * docs/reference/jobs.md}.
+ */
 public final class Schedule {
-  private final Map<String, Object> fields;
+  /** The fields of {@code startJob}, and {@code hideError}. */
+  private final Map<String, Object> options;
 
-  private Schedule(Map<String, Object> fields) {
-    this.fields = fields;
+  private Schedule(Map<String, Object> options) {
+    this.options = options;
   }
 
-  /** A crontab expression, such as {@code 0 3 * * *}, in the JVM's default time zone. */
+  /** Takes a cron expression such as {@code 0 3 * * *}, or several separated by semicolons. */
   public static Schedule cron(String expression) {
     return new Schedule(Map.of("schedule", expression));
   }
 
-  /** A crontab expression in an IANA time zone. */
-  public static Schedule cron(String expression, ZoneId zone) {
-    return new Schedule(Map.of("schedule", expression, "tz", nameOf(zone)));
-  }
-
-  /** Periods of a fixed length. */
+  /** Takes a fixed period, from 100 ms to below 28 days. */
   public static Schedule every(Duration period) {
-    return new Schedule(Map.of("every", period.toMillis()));
+    return new Schedule(Map.of("every", Moment.toMs("period", period)));
   }
 
-  /** Returns the request fields for a call that began at {@code invokedMs} on the steady clock. */
-  Map<String, Object> fields(long invokedMs) {
-    var all = new HashMap<>(fields);
-    all.put("localTz", nameOf(ZoneId.systemDefault()));
-    all.put("now", System.currentTimeMillis());
-    all.put("waited", Tasks.nowMs() - invokedMs);
-    return all;
+  /** Sets an IANA time zone. Default: {@code CRON_TZ}, or else the JVM's zone. */
+  public Schedule zone(ZoneId zone) {
+    return with("tz", nameOf(zone));
+  }
+
+  /** Limits the runs per period. Default: 3. */
+  public Schedule attempts(int attempts) {
+    return with("attempts", attempts);
+  }
+
+  /** Defers a new job to the next period, unless the call is on time. */
+  public Schedule startNext() {
+    return with("startNext", true);
+  }
+
+  /** Runs the job even if it is not due. */
+  public Schedule force() {
+    return with("force", true);
+  }
+
+  /** Keeps the text of a failed run's exception from the server, which shows it to operators. */
+  public Schedule hideError() {
+    return with("hideError", true);
+  }
+
+  @Override
+  public boolean equals(Object other) {
+    return other instanceof Schedule schedule && options.equals(schedule.options);
+  }
+
+  @Override
+  public int hashCode() {
+    return options.hashCode();
+  }
+
+  @Override
+  public String toString() {
+    return "Schedule" + options;
+  }
+
+  boolean has(String option) {
+    return options.containsKey(option);
+  }
+
+  /** Returns the fields of {@code jobPeriod} for a call that began at {@code invoked} [P-107]. */
+  Map<String, Object> toPeriodFields(Moment invoked) {
+    var fields = Json.object("now", (LongSupplier) System::currentTimeMillis);
+    fields.put("waited", (LongSupplier) invoked::elapsedMs);
+    fields.put("localTz", Settings.variable("CRON_TZ").orElse(nameOf(ZoneId.systemDefault())));
+    for (String option : new String[] {"schedule", "every", "tz"}) {
+      fields.put(option, options.get(option));
+    }
+    return fields;
+  }
+
+  Map<String, Object> toStartFields(Moment invoked) {
+    var fields = toPeriodFields(invoked);
+    fields.putAll(options);
+    fields.remove("hideError");
+    return fields;
+  }
+
+  private Schedule with(String option, Object value) {
+    var changed = new HashMap<>(options);
+    changed.put(option, value);
+    return new Schedule(changed);
   }
 
   /** Java calls {@code ZoneOffset.UTC} "Z", which is not an IANA name. */

@@ -1,168 +1,182 @@
 package distrilock;
 
-import com.google.gson.JsonParseException;
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
-import java.lang.System.Logger.Level;
-import java.net.URI;
-import java.net.URISyntaxException;
 import java.nio.charset.StandardCharsets;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.security.GeneralSecurityException;
 import java.security.KeyStore;
+import java.security.cert.Certificate;
 import java.security.cert.CertificateFactory;
 import java.util.List;
+import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.atomic.AtomicReference;
+import java.util.function.BiFunction;
 import java.util.function.Supplier;
 import java.util.stream.Stream;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.TrustManagerFactory;
 
-/**
- * Connection settings from the builder, the environment and the client config file, in that order.
- */
-record Settings(List<URI> servers, Supplier<String> accessKey, SSLContext tls) {
-  private static final int NATIVE_PORT = 13123;
-  private static final int HTTP_PORT = 13124;
+/** A client's validated settings, from its builder, the environment and the client config file. */
+final class Settings {
+  /** A null {@code sslContext} stands for the JVM's default. */
+  private record ConfigFile(List<String> servers, String accessKey, SSLContext sslContext) {}
 
-  private record ConfigFile(List<String> servers, String accessKey, String ca) {}
+  final List<Server> servers;
+  final Map<String, Object> identity;
+  final String prefix;
+  final long graceMs;
+  final long connectTimeoutMs;
 
-  /** Fills in the arguments that are null. The access key and {@code tls} may remain null. */
-  static Settings resolve(String servers, Supplier<String> accessKey, SSLContext tls) {
-    String addresses = servers != null ? servers : variable("DISTRILOCK_SERVER").orElse(null);
-    // The key in a default file must never be sent to a server that was specified elsewhere.
-    Optional<Path> path =
-        file("DISTRILOCK_CLIENT_CONFIG")
-            .or(() -> addresses == null ? defaultConfig() : Optional.empty());
-    ConfigFile config =
-        path.map(Settings::readConfig)
-            .orElse(new ConfigFile(List.of("distrilock://127.0.0.1"), null, null));
-    if (accessKey == null) {
-      accessKey = rereading(() -> readAccessKey(path));
-    }
-    if (tls == null) {
-      String ca = file("DISTRILOCK_CA_FILE").map(Settings::read).orElse(config.ca());
-      tls = ca == null ? null : trusting(ca);
-    }
-    List<String> list = addresses == null ? config.servers() : List.of(addresses.split(",", -1));
-    return new Settings(list.stream().map(Settings::httpAddress).toList(), accessKey, tls);
+  /** These suppliers read their files again, and return null if nothing is configured. */
+  final Supplier<String> accessKey;
+
+  final Supplier<SSLContext> sslContext;
+
+  Settings(LockClient.Builder options) {
+    prefix = options.prefix;
+    graceMs = options.graceMs;
+    connectTimeoutMs = options.connectTimeoutMs;
+    String name = options.name != null ? options.name : programName();
+    identity = Json.object("name", name, "host", hostName(), "pid", ProcessHandle.current().pid());
+
+    Optional<List<String>> addresses =
+        Optional.ofNullable(options.servers)
+            .or(() -> variable("DISTRILOCK_SERVER").map(list -> List.of(list.split(",", -1))));
+    Supplier<ConfigFile> file = loadConfigFile(addresses.isPresent());
+    servers = addresses.orElseGet(() -> file.get().servers).stream().map(Server::parse).toList();
+    accessKey =
+        Optional.ofNullable(options.accessKey)
+            .or(() -> variable("DISTRILOCK_ACCESS_KEY_FILE").map(Path::of).map(Settings::keyFile))
+            .orElse(() -> file.get().accessKey);
+    sslContext =
+        Optional.ofNullable(options.sslContext)
+            .or(() -> variable("DISTRILOCK_CA_FILE").map(Path::of).map(Settings::caFile))
+            .orElse(() -> file.get().sslContext);
   }
 
-  /** Returns the base URL of a server's HTTP port, given an address that any client accepts. */
-  static URI httpAddress(String address) {
-    try {
-      var uri = new URI(address.strip()).parseServerAuthority();
-      if (uri.getHost() == null || uri.getUserInfo() != null || uri.getPort() > 65535) {
-        throw new URISyntaxException(address, "expected a host and a port");
-      }
-      String scheme =
-          switch (String.valueOf(uri.getScheme())) {
-            case "http", "ws", "distrilock" -> "http";
-            case "https", "wss", "distrilocks" -> "https";
-            default -> throw new URISyntaxException(address, "the scheme is unknown");
-          };
-      int port = uri.getPort();
-      if (uri.getScheme().startsWith("distrilock")) {
-        if (port != -1 && port != NATIVE_PORT) {
-          throw new URISyntaxException(address, "the Java client needs the server's HTTP port");
-        }
-        port = HTTP_PORT;
-      }
-      String prefix = uri.getPath().replaceFirst("/(v1/ws)?$", "");
-      return new URI(scheme, null, uri.getHost(), port, prefix, null, null);
-    } catch (URISyntaxException e) {
-      throw new InvalidRequestException(
-          "Invalid server address \"%s\": %s. Use the form http://host:13124."
-              .formatted(address, e.getReason()),
-          e);
-    }
+  private static Supplier<String> keyFile(Path path) {
+    return reloading(path, Settings::parseAccessKey);
   }
 
-  private static Optional<String> variable(String name) {
+  static Supplier<SSLContext> caFile(Path path) {
+    return reloading(path, Settings::parseCertificates);
+  }
+
+  /** Adds the client's prefix to a name. */
+  String qualify(String name) {
+    if (name.isEmpty()) {
+      throw new InvalidRequestException("A lock name must not be empty.");
+    }
+    return prefix.isEmpty() ? name : prefix + name;
+  }
+
+  static Optional<String> variable(String name) {
     return Optional.ofNullable(System.getenv(name)).filter(value -> !value.isEmpty());
   }
 
-  private static Optional<Path> file(String variable) {
-    return variable(variable).map(Path::of);
+  /** Ignores the default paths if there are servers, so that their key never reaches another. */
+  private static Supplier<ConfigFile> loadConfigFile(boolean hasServers) {
+    Optional<Path> path = variable("DISTRILOCK_CLIENT_CONFIG").map(Path::of);
+    if (path.isEmpty() && !hasServers) {
+      String home = variable("HOME").orElse(System.getProperty("user.home"));
+      path =
+          Stream.of(home + "/.config", "/etc")
+              .map(directory -> Path.of(directory, "distrilock", "client.json"))
+              .filter(Files::exists)
+              .findFirst();
+    }
+    if (path.isEmpty()) {
+      return () -> new ConfigFile(List.of("distrilock://127.0.0.1"), null, null);
+    }
+    return reloading(path.get(), Settings::parseConfigFile);
   }
 
-  private static Optional<Path> defaultConfig() {
-    String home = variable("HOME").orElse(System.getProperty("user.home"));
-    return Stream.of(Path.of(home, ".config"), Path.of("/etc"))
-        .map(folder -> folder.resolve("distrilock/client.json"))
-        .filter(Files::exists)
-        .findFirst();
-  }
-
-  private static ConfigFile readConfig(Path path) {
+  private static ConfigFile parseConfigFile(Path path, String text) {
     String invalid =
-        "Invalid client config "
-            + path
-            + ": expected JSON with a list of addresses in \"servers\".";
+        "Invalid client config " + path + ": expected JSON with a list in \"servers\".";
+    Message file;
     try {
-      ConfigFile config = Transport.JSON.fromJson(read(path), ConfigFile.class);
-      if (config == null
-          || config.servers() == null
-          || config.servers().isEmpty()
-          || config.servers().contains(null)) {
-        throw new InvalidRequestException(invalid);
-      }
-      return config;
-    } catch (JsonParseException e) {
-      // The cause is omitted, because it could quote the access key.
+      file = Json.parse(text);
+    } catch (IllegalArgumentException e) {
+      throw new InvalidRequestException(invalid); // The cause could quote the access key.
+    }
+    if (file.list("servers").isEmpty()) {
       throw new InvalidRequestException(invalid);
     }
+    return new ConfigFile(
+        file.list("servers").stream().map(String::valueOf).toList(),
+        file.has("accessKey") ? parseAccessKey(path, file.string("accessKey")) : null,
+        file.has("ca") ? parseCertificates(path, file.string("ca")) : null);
   }
 
-  private static String readAccessKey(Optional<Path> config) {
-    return file("DISTRILOCK_ACCESS_KEY_FILE")
-        .map(Settings::read)
-        .or(() -> config.map(Settings::readConfig).map(ConfigFile::accessKey))
-        .orElse(null);
+  private static String parseAccessKey(Path path, String text) {
+    if (text.isBlank()) {
+      throw new InvalidRequestException("The access key in " + path + " is empty.");
+    }
+    return text.strip();
   }
 
-  private static String read(Path path) {
+  private static SSLContext parseCertificates(Path path, String pem) {
+    String invalid = "Invalid CA in " + path + ": expected certificates in PEM format.";
     try {
-      String text = Files.readString(path);
-      if (text.isBlank()) {
-        throw new InvalidRequestException("The file " + path + " is empty.");
+      var trusted = KeyStore.getInstance(KeyStore.getDefaultType());
+      trusted.load(null, null);
+      var input = new ByteArrayInputStream(pem.getBytes(StandardCharsets.UTF_8));
+      for (Certificate ca : CertificateFactory.getInstance("X.509").generateCertificates(input)) {
+        trusted.setCertificateEntry("ca" + trusted.size(), ca);
       }
-      return text;
-    } catch (IOException e) {
-      throw new InvalidRequestException("Cannot read " + path + ": " + e, e);
+      if (trusted.size() == 0) {
+        throw new InvalidRequestException(invalid);
+      }
+      var trust = TrustManagerFactory.getInstance(TrustManagerFactory.getDefaultAlgorithm());
+      trust.init(trusted);
+      var context = SSLContext.getInstance("TLS");
+      context.init(null, trust.getTrustManagers(), null);
+      return context;
+    } catch (GeneralSecurityException | IOException e) {
+      throw new InvalidRequestException(invalid, e);
     }
   }
 
-  /** Follows key rotation. A renewal must not fail because the file is being replaced. */
-  private static Supplier<String> rereading(Supplier<String> reader) {
-    var last = new AtomicReference<>(reader.get());
+  /**
+   * Reads a file, and returns a supplier that reads it again. The supplier falls back to the last
+   * good content: a reconnect must not fail, and lose its locks, because the file is being
+   * replaced.
+   */
+  private static <T> Supplier<T> reloading(Path path, BiFunction<Path, String, T> parse) {
+    var last = new AtomicReference<>(parse.apply(path, read(path)));
     return () -> {
       try {
-        last.set(reader.get());
+        last.set(parse.apply(path, read(path)));
       } catch (InvalidRequestException e) {
-        Tasks.LOG.log(Level.DEBUG, "Using the previous access key.", e);
+        Threads.warn("Using the previous content of " + path + ". " + e.getMessage(), null);
       }
       return last.get();
     };
   }
 
-  private static SSLContext trusting(String pem) {
+  private static String read(Path path) {
     try {
-      var store = KeyStore.getInstance(KeyStore.getDefaultType());
-      store.load(null, null);
-      var input = new ByteArrayInputStream(pem.getBytes(StandardCharsets.UTF_8));
-      for (var certificate : CertificateFactory.getInstance("X.509").generateCertificates(input)) {
-        store.setCertificateEntry("ca" + store.size(), certificate);
-      }
-      var trust = TrustManagerFactory.getInstance(TrustManagerFactory.getDefaultAlgorithm());
-      trust.init(store);
-      var context = SSLContext.getInstance("TLS");
-      context.init(null, trust.getTrustManagers(), null);
-      return context;
-    } catch (GeneralSecurityException | IOException e) {
-      throw new InvalidRequestException("Invalid CA: expected certificates in PEM format.", e);
+      return Files.readString(path);
+    } catch (IOException e) {
+      throw new InvalidRequestException("Cannot read the client's settings: " + e, e);
+    }
+  }
+
+  private static String programName() {
+    String program = System.getProperty("sun.java.command", "java").split(" ")[0];
+    return program.replaceFirst(".*[/\\\\]", "");
+  }
+
+  /** {@code InetAddress.getLocalHost} would wait for DNS. Given null, the server shows our IP. */
+  private static String hostName() {
+    try {
+      return Files.readString(Path.of("/proc/sys/kernel/hostname")).strip();
+    } catch (IOException notLinux) {
+      return variable("COMPUTERNAME").or(() -> variable("HOSTNAME")).orElse(null);
     }
   }
 }

@@ -4,55 +4,54 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.TimeUnit;
-import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.locks.Condition;
-import java.util.concurrent.locks.Lock;
 
-/** See {@link LockClient#asLock(LockRequest)}. */
-final class ThreadLock implements Lock {
-  /** A thread with the names that it has locked. */
-  record Owner(Thread thread, List<String> names) {}
+/** See {@link LockClient#asLock(LockRequest)}. Only a hold's own thread reads or changes it. */
+final class ThreadLock implements FencedLock {
+  record Owner(Object scope, Thread thread, List<String> names, Mode mode) {}
 
-  record Hold(HeldLock lock, Object mode, int count) {
-    Hold plus(int change) {
-      return new Hold(lock, mode, count + change);
-    }
-  }
+  record Hold(SessionLock lock, int count) {}
 
-  /**
-   * Updated on each release and acquire, for the happens-before order that {@link Lock} requires.
-   */
-  private static final AtomicInteger HANDOVERS = new AtomicInteger();
-
-  private final LockClient client;
-  private final LockRequest request;
+  private final SessionPool pool;
   private final Map<Owner, Hold> holds;
+  private final Object scope;
+  private final LockRequest request;
 
-  ThreadLock(LockClient client, LockRequest request, Map<Owner, Hold> holds) {
-    this.client = client;
-    this.request = request;
+  ThreadLock(SessionPool pool, Map<Owner, Hold> holds, Object scope, LockRequest request) {
+    this.pool = pool;
     this.holds = holds;
+    this.scope = scope;
+    this.request = request;
   }
 
   @Override
   public void lock() {
-    Tasks.uninterruptibly(() -> enter(request));
+    if (!reenter()) {
+      hold(start(request).join(), 1);
+    }
   }
 
   @Override
   public void lockInterruptibly() throws InterruptedException {
-    enter(request);
+    enterInterruptibly(request);
   }
 
   @Override
   public boolean tryLock() {
-    return Tasks.uninterruptibly(() -> tryLock(0, TimeUnit.MILLISECONDS));
+    try {
+      if (!reenter()) {
+        hold(start(request.maxWait(Duration.ZERO)).join(), 1);
+      }
+      return true;
+    } catch (LockBusyException e) {
+      return false;
+    }
   }
 
   @Override
   public boolean tryLock(long time, TimeUnit unit) throws InterruptedException {
     try {
-      enter(request.maxWait(Duration.ofMillis(Math.max(0, unit.toMillis(time)))));
+      enterInterruptibly(request.maxWait(Duration.ofNanos(Math.max(unit.toNanos(time), 0))));
       return true;
     } catch (LockBusyException e) {
       return false;
@@ -61,16 +60,26 @@ final class ThreadLock implements Lock {
 
   @Override
   public void unlock() {
-    Hold hold = holds.remove(owner());
-    if (hold == null) {
-      throw new IllegalMonitorStateException("This thread does not hold " + request.names + ".");
-    }
-    if (hold.count() > 1) {
-      holds.put(owner(), hold.plus(-1));
+    Hold hold = ownHold();
+    if (hold.count > 1) {
+      hold(hold.lock, hold.count - 1);
       return;
     }
-    HANDOVERS.incrementAndGet();
-    hold.lock().close();
+    holds.remove(owner(request.mode()));
+    if (isHeldAs(Mode.EXCLUSIVE, hold.lock)) {
+      return;
+    }
+    if (isHeldAs(Mode.SHARED, hold.lock)) {
+      hold.lock.checkHeld();
+      hold.lock.downgrade();
+    } else {
+      hold.lock.release();
+    }
+  }
+
+  @Override
+  public HeldLock held() {
+    return ownHold().lock;
   }
 
   @Override
@@ -78,27 +87,54 @@ final class ThreadLock implements Lock {
     throw new UnsupportedOperationException("A distributed lock has no conditions.");
   }
 
-  private HeldLock enter(LockRequest terms) throws InterruptedException {
-    if (Thread.interrupted()) {
-      throw new InterruptedException();
-    }
-    Object mode = terms.fields.getOrDefault("mode", Mode.EXCLUSIVE.code);
-    Hold hold = holds.get(owner());
-    if (hold == null) {
-      hold = new Hold(client.acquire(terms), mode, 0);
-      hold.lock().bindToThread();
-      HANDOVERS.incrementAndGet();
-    } else if (hold.mode().equals(mode)) {
-      hold.lock().checkHeld();
-    } else {
-      throw new InvalidRequestException(
-          "This thread already holds " + request.names + " in another mode.");
-    }
-    holds.put(owner(), hold.plus(1));
-    return hold.lock();
+  @Override
+  public String toString() {
+    return "Lock" + request.names;
   }
 
-  private Owner owner() {
-    return new Owner(Thread.currentThread(), request.names);
+  private void enterInterruptibly(LockRequest terms) throws InterruptedException {
+    Threads.checkInterrupt();
+    if (!reenter()) {
+      hold(start(terms).await(), 1);
+    }
+  }
+
+  private Operation<SessionLock> start(LockRequest terms) {
+    return new Acquisition(pool, terms, Thread.currentThread()).start();
+  }
+
+  /** Returns whether the thread already has the lock. As in the JDK, a writer may also read. */
+  private boolean reenter() {
+    Hold hold = holds.get(owner(request.mode()));
+    if (hold == null && request.mode() == Mode.SHARED) {
+      Hold writer = holds.get(owner(Mode.EXCLUSIVE));
+      hold = writer == null ? null : new Hold(writer.lock, 0);
+    }
+    if (hold != null) {
+      hold.lock.checkHeld();
+      hold(hold.lock, hold.count + 1);
+    }
+    return hold != null;
+  }
+
+  private void hold(SessionLock lock, int count) {
+    holds.put(owner(request.mode()), new Hold(lock, count));
+  }
+
+  private boolean isHeldAs(Mode mode, SessionLock lock) {
+    Hold hold = holds.get(owner(mode));
+    return hold != null && hold.lock == lock;
+  }
+
+  private Hold ownHold() {
+    Hold hold = holds.get(owner(request.mode()));
+    if (hold == null) {
+      throw new IllegalMonitorStateException("This thread does not hold " + request.names + ".");
+    }
+    return hold;
+  }
+
+  private Owner owner(Mode mode) {
+    return new Owner(scope, Thread.currentThread(), request.names, mode);
   }
 }

@@ -3,9 +3,10 @@ package distrilock.shedlock;
 import distrilock.Lease;
 import distrilock.LockBusyException;
 import distrilock.LockClient;
+import distrilock.LockException;
 import distrilock.LockLostException;
+import distrilock.LockNames;
 import distrilock.LockRequest;
-import distrilock.UnavailableException;
 import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.Optional;
@@ -17,9 +18,12 @@ import net.javacrumbs.shedlock.core.SimpleLock;
 
 /**
  * Stores ShedLock's locks as leases. As with other providers, a lock ends after {@code
- * lockAtMostFor} unless it is extended, whether or not its task is still running.
+ * lockAtMostFor} unless it is extended, whether or not its task or its JVM is still running.
  */
 public final class DistrilockLockProvider implements ExtensibleLockProvider {
+  /** Keeps a lease from expiring between the renewal that sets its minimum hold and its release. */
+  private static final Duration RELEASE_MARGIN = Duration.ofSeconds(5);
+
   private final LockClient client;
   private final String prefix;
 
@@ -28,7 +32,7 @@ public final class DistrilockLockProvider implements ExtensibleLockProvider {
     this(client, "shedlock/");
   }
 
-  /** Locks {@code prefix} followed by the task's name. */
+  /** Locks {@code prefix} followed by the task's name, as {@link LockNames#forKey} returns it. */
   public DistrilockLockProvider(LockClient client, String prefix) {
     this.client = client;
     this.prefix = prefix;
@@ -37,7 +41,7 @@ public final class DistrilockLockProvider implements ExtensibleLockProvider {
   @Override
   public Optional<SimpleLock> lock(LockConfiguration configuration) {
     var request =
-        LockRequest.of(prefix + configuration.getName())
+        LockRequest.of(prefix + LockNames.forKey(configuration.getName()))
             .ttl(configuration.getLockAtMostFor())
             .maxWait(Duration.ZERO);
     try {
@@ -58,24 +62,33 @@ public final class DistrilockLockProvider implements ExtensibleLockProvider {
       this.lease = lease;
     }
 
+    /** ShedLock unlocks in a finally block, where an exception would replace the task's result. */
     @Override
     protected void doUnlock() {
-      Duration rest =
-          Duration.between(ClockProvider.now(), lockConfiguration.getLockAtLeastUntil());
       try {
-        if (rest.toMillis() > 0) {
-          lease.renew(rest);
-        } else {
-          lease.close();
-        }
+        releaseAfter(
+            Duration.between(ClockProvider.now(), lockConfiguration.getLockAtLeastUntil()));
       } catch (LockLostException e) {
-        // ShedLock unlocks in a finally block, where an exception would replace the task's result.
-        System.getLogger("distrilock")
-            .log(Level.WARNING, "A task outlasted its lock. Check lockAtMostFor.", e);
-      } catch (UnavailableException e) {
-        System.getLogger("distrilock")
-            .log(Level.WARNING, "Cannot unlock " + lease + ". It ends after lockAtMostFor.", e);
+        warn("A task outlasted its " + lease + ". Check lockAtMostFor.", e);
+      } catch (LockException e) {
+        warn("Cannot release the " + lease + ". It ends after lockAtMostFor.", e);
       }
+    }
+
+    /** A minimum hold ends as a release, whereas the server reports an expired lease as lost. */
+    private void releaseAfter(Duration delay) {
+      if (delay.toMillis() > 0) {
+        try {
+          lease.renew(delay.plus(RELEASE_MARGIN), delay);
+        } catch (LockException e) {
+          if (!e.code().equals("LIMIT")) {
+            throw e;
+          }
+          lease.renew(delay); // The server allows no minimum hold of this length [P-100].
+          return;
+        }
+      }
+      lease.release();
     }
 
     @Override
@@ -86,6 +99,10 @@ public final class DistrilockLockProvider implements ExtensibleLockProvider {
       } catch (LockLostException e) {
         return Optional.empty();
       }
+    }
+
+    private static void warn(String message, LockException cause) {
+      System.getLogger("distrilock").log(Level.WARNING, message, cause);
     }
   }
 }

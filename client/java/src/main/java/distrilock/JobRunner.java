@@ -1,0 +1,103 @@
+package distrilock;
+
+import java.time.Duration;
+import java.time.Instant;
+import java.util.Map;
+import java.util.Optional;
+
+/** One call of {@link LockClient#once}. */
+final class JobRunner<E extends Exception> {
+  /** The server keeps this many bytes of a failed run's error [P-126]. */
+  private static final int ERROR_LENGTH_MAX = 2_048;
+
+  private final Moment invoked = Moment.now();
+  private final SessionPool pool;
+  private final LockRequest request;
+  private final Schedule schedule;
+  private final LockClient.Job<E> job;
+
+  JobRunner(SessionPool pool, LockRequest request, Schedule schedule, LockClient.Job<E> job) {
+    this.pool = pool;
+    this.request = request;
+    this.schedule = schedule;
+    this.job = job;
+  }
+
+  JobResult run() throws E, InterruptedException {
+    boolean waitsForPeriod = !request.has("wait") && !schedule.has("force");
+    LockRequest limited = request;
+    if (waitsForPeriod) { // Callers must not pile up behind a slow run [P-120].
+      var period = Operation.query(pool, "jobPeriod", schedule.toPeriodFields(invoked), false);
+      limited = request.maxWait(Duration.ofMillis(period.await().number("wait")));
+    }
+    SessionLock lock;
+    try {
+      lock = new Acquisition(pool, limited, Thread.currentThread()).start().await();
+    } catch (LockBusyException e) {
+      if (waitsForPeriod) {
+        return new JobResult(false, "missed");
+      }
+      throw e;
+    }
+    try (lock) {
+      return runIfDue(lock);
+    }
+  }
+
+  private JobResult runIfDue(SessionLock lock) throws E, InterruptedException {
+    Moment granted = Moment.now();
+    var fields = schedule.toStartFields(invoked);
+    Message start = lock.roundTrip("startJob", fields, SessionLock.STORE_RETRY_TIMEOUT_MS);
+    if (start.has("warning")) {
+      Threads.warn(start.string("warning"), null);
+    }
+    if (!start.isTrue("run")) {
+      return new JobResult(false, start.string("skipped"));
+    }
+    try {
+      Blocks.<Void, E>run(
+          lock,
+          held -> {
+            job.run(describe(held, start));
+            return null;
+          });
+    } catch (Exception | Error e) {
+      recordFailure(lock, granted, e);
+      throw e;
+    }
+    var success = Json.object("outcome", "succeeded");
+    lock.roundTrip("finishJob", success, SessionLock.STORE_RETRY_TIMEOUT_MS);
+    return new JobResult(true, "");
+  }
+
+  private static JobRun describe(HeldLock lock, Message start) {
+    Optional<Instant> lastSuccess =
+        Optional.of(start.object("lastSuccess"))
+            .filter(run -> run.has("due"))
+            .map(run -> Instant.ofEpochMilli(run.number("due")));
+    Instant due = Instant.ofEpochMilli(start.number("due"));
+    return new JobRun(lock, due, (int) start.number("attempt"), lastSuccess);
+  }
+
+  private void recordFailure(SessionLock lock, Moment granted, Throwable failure) {
+    Map<String, Object> fields;
+    if (!lock.isHeld()) {
+      // A lock expires locally a little early.
+      if (granted.elapsedMs() < request.lifetimeMs("maxHold") / 10 * 9) {
+        return;
+      }
+      fields = Json.object("outcome", "timed-out");
+    } else if (failure instanceof InterruptedException) {
+      fields = Json.object("outcome", "interrupted");
+    } else {
+      String text = failure.toString();
+      String error = text.substring(0, Math.min(text.length(), ERROR_LENGTH_MAX));
+      fields = Json.object("outcome", "failed", "error", schedule.has("hideError") ? null : error);
+    }
+    try {
+      lock.roundTrip("finishJob", fields, Session.RESPONSE_TIMEOUT_MS);
+    } catch (LockException unrecorded) {
+      failure.addSuppressed(unrecorded); // The server counts the run as a failure anyway.
+    }
+  }
+}

@@ -1,0 +1,357 @@
+package distrilock;
+
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Future;
+import java.util.function.Consumer;
+
+/** A lock that a session holds. The monitor guards its state. */
+final class SessionLock implements HeldLock {
+  /** How long a request about a held lock is repeated while the store is unavailable. */
+  static final long STORE_RETRY_TIMEOUT_MS = 30_000;
+
+  private enum State {
+    HELD,
+    RELEASED,
+    LOST
+  }
+
+  final Session session;
+  final long id;
+
+  private final Monitor monitor;
+  private final LockRequest request;
+  private final List<Grant> grants;
+  private final List<Consumer<LockLostException>> listeners = new ArrayList<>();
+  private volatile Mode mode;
+  private State state = State.HELD;
+  private String lossMessage;
+
+  /** Null until the release is sent. Completes when the server has confirmed the release. */
+  private CompletableFuture<Void> released;
+
+  /** The thread that has acquired the lock and not yet released it, or null. */
+  private Thread thread;
+
+  /** How many blocks of that thread are running under the lock. */
+  private int blocks;
+
+  private boolean hasInterrupted;
+
+  // A lock without a TTL or maximum hold has no deadline and no timer.
+  private Moment deadline;
+  private long ttlMs;
+  private long renewEveryMs;
+  private Moment renewAt;
+  private Call renewal;
+  private Future<?> timer;
+
+  SessionLock(Session session, Call acquire, LockRequest request, long renewEveryMs) {
+    this.session = session;
+    this.request = request;
+    this.renewEveryMs = renewEveryMs;
+    monitor = session.pool.monitor;
+    id = acquire.id;
+    grants = acquire.response.toGrants(session.pool.settings.prefix);
+    mode = request.mode();
+    ttlMs = request.lifetimeMs("ttl");
+  }
+
+  @Override
+  public List<Grant> grants() {
+    return grants;
+  }
+
+  @Override
+  public Mode mode() {
+    return mode;
+  }
+
+  @Override
+  public String toString() {
+    return "lock on " + name();
+  }
+
+  // Losing the lock
+
+  @Override
+  public boolean isHeld() {
+    return currentState() == State.HELD;
+  }
+
+  boolean isLost() {
+    return currentState() == State.LOST;
+  }
+
+  @Override
+  public void checkHeld() {
+    if (!isHeld()) {
+      throw loss();
+    }
+  }
+
+  /** Returns a new error that says why the lock is no longer held. */
+  LockLostException loss() {
+    String why = monitor.get(() -> state == State.LOST ? "lost: " + lossMessage : "released.");
+    return new LockLostException("Lock \"" + name() + "\" was " + why);
+  }
+
+  /** Reads the clock, because after a pause the holder may run before any timer does. */
+  private State currentState() {
+    return monitor.get(
+        () -> {
+          if (state == State.HELD) {
+            session.checkDeadline();
+            if (deadline != null && deadline.remainingMs() <= 0) {
+              lose(Loss.EXPIRED, "its TTL or maximum hold ran out");
+            }
+          }
+          return state;
+        });
+  }
+
+  @Override
+  public void onLost(Consumer<LockLostException> listener) {
+    monitor.run(
+        () -> {
+          listeners.add(listener);
+          if (state == State.LOST) {
+            notifyListeners();
+          }
+        });
+  }
+
+  /** Notifies the holder. The server may still consider the lock held, so a release follows. */
+  void lose(Loss kind, String why) {
+    if (state == State.LOST || (state == State.RELEASED && kind == Loss.EXPIRED)) {
+      return;
+    }
+    stop(State.LOST);
+    lossMessage = why;
+    interruptBlock();
+    notifyListeners();
+    if (!session.hasEnded()) {
+      timer = monitor.schedule(Session.STOP_DELAY_MS, this::releaseAfterLoss);
+    }
+  }
+
+  private void notifyListeners() {
+    for (var listener : listeners) {
+      session.pool.listeners.execute(() -> listener.accept(loss()));
+    }
+    listeners.clear();
+  }
+
+  private void stop(State next) {
+    if (state == State.HELD && thread != null) {
+      session.pool.nesting.remove(thread, this);
+    }
+    state = next;
+    Monitor.cancel(timer);
+  }
+
+  // The thread that uses the lock
+
+  /** Makes a thread the owner, for nested requests and for closing. Null means no thread. */
+  void attachTo(Thread owner) {
+    thread = owner;
+    if (owner != null) {
+      session.pool.nesting.add(owner, this);
+    }
+  }
+
+  Thread thread() {
+    return thread;
+  }
+
+  boolean hasLiveThread() {
+    return thread != null && thread.isAlive();
+  }
+
+  /** A thread that closes the client has finished with its locks, unless it is inside a block. */
+  void detachFromClosingThread() {
+    if (thread == Thread.currentThread() && blocks == 0) {
+      thread = null;
+    }
+  }
+
+  /** Whether this lock provides all that a nested block asks for, and could be held beside it. */
+  boolean canServe(LockRequest nested) {
+    long held = grants.stream().filter(grant -> nested.names.contains(grant.name())).count();
+    boolean hasSlots = request.isSemaphore() || nested.isSemaphore();
+    return held >= nested.neededNames() && !hasSlots && mode.canServe(nested.mode()) && isHeld();
+  }
+
+  void enterBlock() {
+    monitor.run(
+        () -> {
+          checkHeld();
+          blocks++;
+        });
+  }
+
+  /** Returns whether the thread has been interrupted because of this lock's loss. */
+  boolean leaveBlock() {
+    return monitor.get(() -> --blocks == 0 && hasInterrupted);
+  }
+
+  void interruptBlock() {
+    monitor.run(
+        () -> {
+          // An interrupt that is already pending is not ours to clear.
+          if (blocks > 0 && thread != null && !thread.isInterrupted()) {
+            hasInterrupted = true;
+            thread.interrupt();
+          }
+        });
+  }
+
+  // Renewing
+
+  /** Applies the server's promise that {@code leftMs} remain of the TTL or maximum hold. */
+  void extend(Moment sent, long leftMs) {
+    if (currentState() == State.HELD) {
+      deadline = sent.safeDeadline(leftMs, Math.min(ttlMs, request.lifetimeMs("maxHold")));
+      renewAt = sent.plus(renewEveryMs);
+      tick();
+    }
+  }
+
+  private void tick() {
+    if (currentState() != State.HELD) {
+      return;
+    }
+    if (renewAt != null && renewAt.remainingMs() <= 0) {
+      session.send(newRenewal());
+    }
+    long nextMs = Math.min(deadline.remainingMs(), Session.SLEEP_MS_MAX);
+    if (renewAt != null) {
+      nextMs = Math.min(nextMs, renewAt.remainingMs());
+    }
+    Monitor.cancel(timer);
+    timer = monitor.schedule(nextMs, this::tick);
+  }
+
+  /** Returns a renewal that supersedes any earlier one. */
+  private Call newRenewal() {
+    if (renewal != null) {
+      renewal.isPersistent = false; // A later copy could restore an earlier TTL [P-42].
+    }
+    renewAt = null;
+    var fields = Json.object("lock", id, "ttl", ttlMs < Moment.FOREVER_MS ? ttlMs : null);
+    renewal = Call.persistent("renew", fields, this::onRenewal);
+    return renewal;
+  }
+
+  private void onRenewal(Call call, LockException error) {
+    if (call != renewal) {
+      return;
+    }
+    if (error == null) {
+      extend(call.sent, call.response.number("expiresIn"));
+    } else if (error instanceof LockLostException) {
+      lose(Loss.EXPIRED, error.getMessage());
+    } else { // The deadline stands, so keep trying until then.
+      renewAt = Moment.now().plus(renewEveryMs / 2);
+      tick();
+    }
+  }
+
+  @Override
+  public void expireAfter(Duration ttl) {
+    long newTtlMs = Math.max(LockRequest.toLifetimeMs("ttl", ttl), LockRequest.LIFETIME_MS_MIN);
+    roundTrip(monitor.get(() -> stopRenewing(newTtlMs)), STORE_RETRY_TIMEOUT_MS);
+  }
+
+  @Override
+  public void renew() {
+    checkHeld();
+    Call call = monitor.get(() -> ttlMs < Moment.FOREVER_MS ? newRenewal() : null);
+    if (call != null) {
+      roundTrip(call, STORE_RETRY_TIMEOUT_MS);
+    }
+  }
+
+  private Call stopRenewing(long newTtlMs) {
+    checkHeld();
+    ttlMs = newTtlMs;
+    renewEveryMs = Moment.FOREVER_MS;
+    // A shorter TTL may take effect although its response never arrives [P-43].
+    Moment limit = Moment.now().safeDeadline(ttlMs, ttlMs);
+    if (deadline == null || limit.isBefore(deadline)) {
+      deadline = limit;
+    }
+    Call call = newRenewal();
+    tick();
+    return call;
+  }
+
+  // Other requests
+
+  /** Converts an exclusive lock to a shared one in the background. This waits for no other lock. */
+  void downgrade() {
+    if (grants.size() > 1) {
+      return; // The server cannot convert it [P-42], so it stays exclusive.
+    }
+    mode = Mode.SHARED;
+    var fields = Json.object("lock", id, "mode", mode.code);
+    // After an error, the lock is lost or stays exclusive, which is safe.
+    monitor.run(() -> session.send(Call.persistent("convert", fields, (call, error) -> {})));
+  }
+
+  /** Sends an idempotent request about the lock, and blocks until its response. */
+  Message roundTrip(String op, Map<String, Object> fields, long timeoutMs) {
+    fields.put("lock", id);
+    return roundTrip(Call.persistent(op, fields, (call, error) -> {}), timeoutMs);
+  }
+
+  private Message roundTrip(Call call, long timeoutMs) {
+    try {
+      return session.roundTrip(call, timeoutMs);
+    } catch (LockException e) {
+      throw isLost() ? loss() : e;
+    }
+  }
+
+  // Releasing
+
+  @Override
+  public void release() {
+    Threads.await(monitor.get(this::startRelease), Session.RESPONSE_TIMEOUT_MS);
+    if (isLost()) {
+      throw loss();
+    }
+  }
+
+  @Override
+  public CompletableFuture<Void> releaseAsync() {
+    return monitor.get(this::startRelease).thenRunAsync(this::release, session.pool.futures);
+  }
+
+  /** Records that the holder has finished, and sends the release unless that has been done. */
+  CompletableFuture<Void> startRelease() {
+    if (currentState() == State.HELD) {
+      stop(State.RELEASED);
+    }
+    thread = null;
+    return sendRelease();
+  }
+
+  private void releaseAfterLoss() {
+    if (!session.hasEnded()) {
+      sendRelease();
+    }
+  }
+
+  private CompletableFuture<Void> sendRelease() {
+    if (released == null) {
+      var future = new CompletableFuture<Void>();
+      released = future;
+      session.release(this, () -> monitor.afterUnlock(() -> future.complete(null)));
+    }
+    return released;
+  }
+}

@@ -1,0 +1,67 @@
+package distrilock;
+
+import java.util.HashMap;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executor;
+
+/** A client's sessions, and what they share. Methods require the monitor unless they block. */
+final class SessionPool {
+  final Monitor monitor = new Monitor();
+  final Nesting nesting = new Nesting();
+  final Settings settings;
+  final Dialer dialer;
+
+  /** The application's callbacks. They have two threads, so that no grant can delay a loss. */
+  final Executor futures = Threads.serial("futures");
+
+  final Executor listeners = Threads.serial("listeners");
+
+  /** The session for new requests by grace period, since elections need their own. */
+  private final Map<Long, Session> current = new HashMap<>();
+
+  /** Includes sessions that have been replaced, but still have locks or a connection. */
+  private final Set<Session> all = new HashSet<>();
+
+  private volatile CompletableFuture<?> closed;
+
+  SessionPool(Settings settings) {
+    this.settings = settings;
+    dialer = new Dialer(settings);
+  }
+
+  /** Returns the session for new requests, which may still be connecting. */
+  Session session(long graceMs) {
+    if (isClosed()) {
+      throw LockException.clientClosed();
+    }
+    Session session = current.get(graceMs);
+    if (session == null || !session.admit()) {
+      session = new Session(this, graceMs);
+      current.put(graceMs, session);
+      all.add(session);
+    }
+    return session;
+  }
+
+  void remove(Session session) {
+    all.remove(session);
+  }
+
+  boolean isClosed() {
+    return closed != null;
+  }
+
+  /** Closes all sessions, and returns a future for their end. May be called more than once. */
+  CompletableFuture<?> close() {
+    if (!isClosed()) {
+      var ends = all.stream().map(session -> session.disconnected);
+      closed = CompletableFuture.allOf(ends.toArray(CompletableFuture<?>[]::new));
+      List.copyOf(all).forEach(Session::close);
+    }
+    return closed;
+  }
+}
