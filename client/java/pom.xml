@@ -57,6 +57,13 @@
         </exclusion>
       </exclusions>
     </dependency>
+    <!-- That API has Jackson's annotations, about which the compiler would otherwise warn. -->
+    <dependency>
+      <groupId>com.fasterxml.jackson.core</groupId>
+      <artifactId>jackson-annotations</artifactId>
+      <version>2.21</version>
+      <optional>true</optional>
+    </dependency>
     <dependency>
       <groupId>org.junit.jupiter</groupId>
       <artifactId>junit-jupiter</artifactId>

@@ -46,15 +46,19 @@ scenario("[I-14] [P-17] a frozen holder is replaced within 32 s", "sessions", as
   await driver.hold("b");
 });
 
-scenario("[I-14] 20 waiters of a frozen process block a name for one grace period", "sessions", async (stage) => {
-  const { driver, rival } = await stage.start();
-  const blocker = await rival.acquire("a");
-  for (let count = 0; count < 20; count++) driver.acquire("a");
-  await untilWaiting(rival, "a", 20);
-  driver.signal("SIGSTOP");
-  await blocker.release();
-  await expectTakeover(rival);
-});
+scenario(
+  "[I-14] 20 waiters of a frozen process block a name for one grace period",
+  "sessions",
+  async (stage) => {
+    const { driver, rival } = await stage.start();
+    const blocker = await rival.acquire("a");
+    for (let count = 0; count < 20; count++) driver.acquire("a");
+    await untilWaiting(rival, "a", 20);
+    driver.signal("SIGSTOP");
+    await blocker.release();
+    await expectTakeover(rival);
+  },
+);
 
 for (const fault of ["partition", "closeServerSide"] as const) {
   scenario(

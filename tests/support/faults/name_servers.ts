@@ -14,7 +14,7 @@ const TYPE_A = 1;
 const RESPONSE_CODES = { ok: 0, serverFailure: 2, noSuchName: 3 };
 
 export class NameServers implements AsyncDisposable {
-  /** The IPv4 addresses of each name. */
+  /** The IPv4 addresses of each name, in lower case. */
   readonly records = new Map<string, readonly string[]>();
   /** "slow" silences the first server, and "failing" makes both respond with SERVFAIL. */
   state: "healthy" | "slow" | "failing" = "healthy";
@@ -55,7 +55,7 @@ export class NameServers implements AsyncDisposable {
     for (; query[at]; at += query[at]! + 1) {
       labels.push(query.toString("latin1", at + 1, at + 1 + query[at]!));
     }
-    const addresses = this.records.get(labels.join("."));
+    const addresses = this.records.get(labels.join(".").toLowerCase());
     let code = addresses ? RESPONSE_CODES.ok : RESPONSE_CODES.noSuchName;
     if (this.state === "failing") code = RESPONSE_CODES.serverFailure;
     const answers = code === RESPONSE_CODES.ok && query.readUInt16BE(at + 1) === TYPE_A ? addresses! : [];

@@ -4,6 +4,7 @@ import java.net.InetAddress;
 import java.net.UnknownHostException;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.regex.Pattern;
@@ -24,6 +25,9 @@ final class Resolver {
   private static final Pattern IP_ADDRESS = Pattern.compile("\\d+(\\.\\d+){3}|.*:.*");
 
   private final Map<String, List<InetAddress>> known = new ConcurrentHashMap<>();
+
+  /** The hosts that have been found under another {@link #spelling}. */
+  private final Set<String> ignoringCase = ConcurrentHashMap.newKeySet();
 
   /** The latest lookup of each host. Its result is the error, or null. */
   private final Map<String, CompletableFuture<Exception>> lookups = new ConcurrentHashMap<>();
@@ -47,18 +51,25 @@ final class Resolver {
         isDone ? "the DNS lookup failed: " + lookup.join().getMessage() : "no response from DNS");
   }
 
-  /** Falls back to the name as it was given, because musl's /etc/hosts is case-sensitive. */
+  /** Returns the error, or null. */
   private Exception lookUp(String host) {
-    Exception failure = null;
-    for (String spelling : List.of(spelling(host, System.nanoTime() / 1_000_000), host)) {
-      try {
-        known.put(host, List.of(InetAddress.getAllByName(spelling)));
-        return null;
-      } catch (UnknownHostException | RuntimeException e) {
-        failure = e;
-      }
+    String spelling = spelling(host, System.nanoTime() / 1_000_000);
+    Exception failure = lookUp(host, spelling);
+    if (failure == null && !spelling.equals(host)) {
+      ignoringCase.add(host);
     }
-    return failure;
+    // musl's /etc/hosts is case-sensitive. Elsewhere, this fallback would only bring back old
+    // addresses from the JVM's cache.
+    return failure == null || ignoringCase.contains(host) ? failure : lookUp(host, host);
+  }
+
+  private Exception lookUp(String host, String spelling) {
+    try {
+      known.put(host, List.of(InetAddress.getAllByName(spelling)));
+      return null;
+    } catch (UnknownHostException | RuntimeException e) {
+      return e;
+    }
   }
 
   /**

@@ -159,8 +159,10 @@ final class Session {
     if (!Threads.await(outcome, timeoutMs)) {
       monitor.run(
           () -> {
-            abandon(call);
-            outcome.complete(timeoutError());
+            if (!outcome.isDone()) {
+              abandon(call);
+              call.handler.accept(call, timeoutError());
+            }
           });
     }
     if (outcome.join() != null) {
@@ -195,14 +197,9 @@ final class Session {
   }
 
   private void resend(Call call) {
-    if (call.isAbandoned) {
-      return;
-    }
-    if (call.isPersistent) {
+    if (!call.isAbandoned) {
       call.writes = 0;
       send(call);
-    } else {
-      call.handler.accept(call, call.response.error());
     }
   }
 

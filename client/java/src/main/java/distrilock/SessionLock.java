@@ -7,6 +7,7 @@ import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Future;
 import java.util.function.Consumer;
+import java.util.function.LongSupplier;
 
 /** A lock that a session holds. The monitor guards its state. */
 final class SessionLock implements HeldLock {
@@ -237,11 +238,10 @@ final class SessionLock implements HeldLock {
 
   /** Returns a renewal that supersedes any earlier one. */
   private Call newRenewal() {
-    if (renewal != null) {
-      renewal.isPersistent = false; // A later copy could restore an earlier TTL [P-42].
-    }
     renewAt = null;
-    var fields = Json.object("lock", id, "ttl", ttlMs < Moment.FOREVER_MS ? ttlMs : null);
+    // A copy that is written late must not restore an earlier TTL [P-42].
+    LongSupplier currentTtlMs = () -> ttlMs;
+    var fields = Json.object("lock", id, "ttl", ttlMs < Moment.FOREVER_MS ? currentTtlMs : null);
     renewal = Call.persistent("renew", fields, this::onRenewal);
     return renewal;
   }

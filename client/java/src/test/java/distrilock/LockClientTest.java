@@ -1,120 +1,265 @@
 package distrilock;
 
+import static distrilock.Operator.*;
 import static org.junit.jupiter.api.Assertions.*;
 
-import java.net.URI;
 import java.time.Duration;
 import java.time.ZoneId;
+import java.util.ArrayList;
 import java.util.List;
-import java.util.OptionalInt;
-import java.util.Set;
-import java.util.UUID;
+import java.util.Map;
+import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.locks.Lock;
-import org.junit.jupiter.api.AutoClose;
+import java.util.concurrent.CompletionException;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 import org.junit.jupiter.api.Test;
-import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
 
-/** What is particular to Java. The scenarios in tests/clients cover the rest. */
-@Timeout(30)
 @EnabledIfEnvironmentVariable(named = "DISTRILOCK_SERVER", matches = ".+")
-class LockClientTest {
-  @AutoClose final LockClient client = LockClient.create();
-  final String name = UUID.randomUUID().toString();
+class LockClientTest extends ClientFixture {
+  private static final Duration MINUTE = Duration.ofMinutes(1);
 
   @Test
   void aLossInterruptsTheWorkButNotItsCaller() {
-    var request = LockRequest.of(name).ttl(Duration.ofSeconds(1));
-    var error =
-        assertThrows(
-            LockLostException.class,
-            () ->
-                client.withLock(
-                    request,
-                    lock -> {
-                      client.restoreLease(name, lock.lease.key()).release();
-                      var interrupt =
-                          assertThrows(InterruptedException.class, () -> Thread.sleep(5_000));
-                      Thread.currentThread().interrupt();
-                      throw interrupt;
-                    }));
+    LockClient.Work<Void, InterruptedException> work =
+        lock -> {
+          breakLock(name);
+          try {
+            Thread.sleep(10_000);
+          } finally {
+            Thread.currentThread().interrupt();
+          }
+          return null;
+        };
+    var error = assertThrows(LockLostException.class, () -> client.withLock(name, work));
     assertInstanceOf(InterruptedException.class, error.getCause());
     assertFalse(Thread.interrupted());
   }
 
   @Test
-  void anInterruptedThreadLocksAndUnlocksAndStaysInterrupted() {
-    Lock lock = client.asLock(name);
-    Thread.currentThread().interrupt();
-    lock.lock();
-    lock.unlock();
-    assertThrows(InterruptedException.class, lock::lockInterruptibly);
-    assertTrue(client.tryAcquire(name).isPresent());
+  void anOuterBlockStaysInterruptedAfterAnInnerBlockHasLostItsLockToo() {
+    LockClient.Work<Void, RuntimeException> inner =
+        lock -> {
+          client.close();
+          return null;
+        };
+    LockClient.Work<Void, RuntimeException> outer =
+        lock -> {
+          assertThrows(LockLostException.class, () -> client.withLock(name + "/inner", inner));
+          assertTrue(Thread.currentThread().isInterrupted());
+          assertFalse(isFree(name), "closing leaves the lock to its block");
+          return null;
+        };
+    assertThrows(LockLostException.class, () -> client.withLock(name, outer));
+    assertFalse(Thread.interrupted());
+    eventually(() -> isFree(name));
   }
 
   @Test
-  void aLockIsReentrantAndBelongsToItsThread() {
-    Lock lock = client.asLock(name);
-    lock.lock();
-    assertTrue(client.asLock(name).tryLock());
-    assertThrows(
-        InvalidRequestException.class, client.asLock(LockRequest.of(name).mode(Mode.SHARED))::lock);
-    lock.unlock();
-    CompletableFuture.runAsync(
+  void aNestedAcquireFailsInsteadOfHanging() throws Exception {
+    var shared = request.mode(Mode.SHARED);
+    try (var outer = client.acquire(shared)) {
+      assertThrows(DeadlockException.class, () -> client.acquire(shared));
+      assertThrows(DeadlockException.class, () -> client.lease(request.ttl(MINUTE)));
+      client.acquire(LockRequest.of(name, name + "/other").any(1)).release();
+      inThread(() -> client.withLock(shared, HeldLock::token)).join();
+    }
+    client.acquire(request).release();
+  }
+
+  @Test
+  void closingWaitsForAThreadInsideATryBlock() throws Exception {
+    var isLost = new CompletableFuture<LockLostException>();
+    var mayFinish = new CountDownLatch(1);
+    var isHeld = new CountDownLatch(1);
+    var worker =
+        inThread(
             () -> {
-              assertFalse(lock.tryLock());
-              assertThrows(IllegalMonitorStateException.class, lock::unlock);
-            },
-            Tasks.POOL)
-        .join();
-    lock.unlock();
-    assertTrue(client.tryAcquire(name).isPresent());
+              try (var lock = client.acquire(name)) {
+                lock.onLost(isLost::complete);
+                isHeld.countDown();
+                return mayFinish.await(20, TimeUnit.SECONDS);
+              }
+            });
+    isHeld.await();
+    var closing = CompletableFuture.runAsync(client::close);
+    isLost.join();
+    assertThrows(TimeoutException.class, () -> closing.get(1_500, TimeUnit.MILLISECONDS));
+    assertFalse(isFree(name));
+    mayFinish.countDown();
+    closing.get(5, TimeUnit.SECONDS);
+    assertTrue(isFree(name));
+    assertInstanceOf(LockLostException.class, failureOf(worker));
   }
 
   @Test
-  void closingLeavesALockToTheThreadThatIsStillUsingIt() {
-    try (var rival = LockClient.create()) {
-      Lock lock = client.asLock(name + "a");
-      lock.lock();
-      LockClient.Work<Void, RuntimeException> work =
-          held -> {
-            CompletableFuture.runAsync(client::close, Tasks.POOL).join();
-            assertFalse(held.isHeld());
-            assertTrue(rival.tryAcquire(name + "a").isEmpty());
-            assertTrue(rival.tryAcquire(name + "b").isEmpty());
-            return null;
-          };
-      assertThrows(LockLostException.class, () -> client.withLock(name + "b", work));
-      assertThrows(LockLostException.class, lock::unlock);
-      var both = LockRequest.of(name + "a", name + "b").maxWait(Duration.ofSeconds(5));
-      assertDoesNotThrow(() -> rival.acquire(both));
+  void closingFreesTheCallersOwnLocksAtOnce() throws Exception {
+    client.acquire(name);
+    assertTimeout(Duration.ofSeconds(3), client::close);
+    assertTrue(isFree(name));
+    assertThrows(UnavailableException.class, () -> client.acquire(name));
+  }
+
+  @Test
+  void thousandsOfFuturesWaitInOrderWithoutThreads() throws Exception {
+    HeldLock blocker = rival.acquire(name);
+    int threadsBefore = Thread.activeCount();
+    var order = new ArrayList<Integer>();
+    var futures = new ArrayList<CompletableFuture<Void>>();
+    for (int i = 0; i < 2_000; i++) {
+      int position = i;
+      futures.add(
+          client
+              .acquireAsync(request)
+              .thenCompose(
+                  lock -> {
+                    order.add(position);
+                    return lock.releaseAsync();
+                  }));
+    }
+    untilWaiting(name, futures.size());
+    assertTrue(Thread.activeCount() <= threadsBefore + 5);
+    blocker.release();
+    futures.forEach(CompletableFuture::join);
+    assertEquals(order.stream().sorted().toList(), order);
+  }
+
+  @Test
+  void cancellingOrTimingOutAFutureWithdrawsItsRequest() throws Exception {
+    rival.acquire(name);
+    var cancelled = client.acquireAsync(request);
+    var timedOut = client.acquireAsync(request);
+    untilWaiting(name, 2);
+    cancelled.cancel(false);
+    timedOut.orTimeout(1, TimeUnit.MILLISECONDS);
+    untilWaiting(name, 0);
+    var busy = client.acquireAsync(request.maxWait(Duration.ZERO));
+    assertInstanceOf(LockBusyException.class, failureOf(busy));
+  }
+
+  @Test
+  void aGrantThatArrivesJustBeforeTheCancellationIsReleased() throws Exception {
+    // This stage blocks the thread that completes futures, which holds the next grant back.
+    var gate = new CompletableFuture<Void>();
+    HeldLock blocker = rival.acquire(name + "/first");
+    client.acquireAsync(LockRequest.of(name + "/first")).thenRun(gate::join);
+    blocker.release();
+    client.ping();
+    var future = client.acquireAsync(request);
+    client.ping();
+    assertFalse(isFree(name));
+    assertTrue(future.cancel(false));
+    gate.complete(null);
+    eventually(() -> isFree(name));
+  }
+
+  @Test
+  void anInterruptWithdrawsAWaitForALease() throws Exception {
+    HeldLock blocker = rival.acquire(name);
+    Thread caller = Thread.currentThread();
+    inThread(
+        () -> {
+          untilWaiting(name, 1);
+          caller.interrupt();
+          return null;
+        });
+    assertThrows(InterruptedException.class, () -> client.lease(request.ttl(MINUTE)));
+    client.ping();
+    blocker.release();
+    eventually(() -> isFree(name));
+  }
+
+  @Test
+  void aLeaseThatWasAwaitedGetsItsWholeTtl() throws Exception {
+    rival.lease(request.ttl(Duration.ofMillis(1_500)));
+    Lease lease = client.lease(request.ttl(MINUTE));
+    assertTrue(lease.remaining().toSeconds() > 50, lease.remaining()::toString);
+    assertTrue(lease.isNew());
+    assertFalse(lease.id().toString().contains(lease.id().key()));
+  }
+
+  @Test
+  void aBusyLockNamesItsHolder() throws Exception {
+    try (var holder = LockClient.builder().name("billing").build()) {
+      var labels = Map.of("größe", "\"1\"");
+      long token = holder.acquire(request.reason("rebill").labels(labels)).token();
+      var limited = request.maxWait(Duration.ofMillis(20));
+      var busy = assertThrows(LockBusyException.class, () -> client.acquire(limited));
+      Party party = busy.blockedBy().get(0);
+      long pid = ProcessHandle.current().pid();
+      assertEquals(
+          new Party("billing", party.host(), pid, Mode.EXCLUSIVE, token, "rebill", labels), party);
+      assertEquals(
+          new LockReport(List.of(party), List.of(), 1, 0, Optional.empty()), client.who(name));
     }
   }
 
   @Test
-  void reportsTokensAndSlots() throws Exception {
-    assertEquals(
-        Set.of(name + "a", name + "b"),
-        client.acquire(LockRequest.of(name + "a", name + "b")).tokens().keySet());
-    var semaphore = LockRequest.of(name).slots(2);
-    assertEquals(OptionalInt.of(0), client.acquire(semaphore).slot());
-    assertEquals(OptionalInt.of(1), client.acquire(semaphore).slot());
+  void reportsNamesWithoutThePrefixAndSlots() throws Exception {
+    try (var prefixed = LockClient.builder().prefix(name + "/").build()) {
+      var grants = prefixed.acquire(LockRequest.of("b", "a")).grants();
+      assertEquals(List.of("a", "b"), grants.stream().map(Grant::name).toList());
+      assertFalse(isFree(name + "/b"));
+      prefixed.lease(LockRequest.of("c").ttl(MINUTE)).release();
+    }
+    assertEquals(2, client.acquire(request.slots(3).take(2)).grants().size());
+    assertEquals(2, rival.acquire(request.slots(3)).slot());
+  }
+
+  @Test
+  void rejectsWhatTheWireCannotCarryAndKeepsItsLocks() throws Exception {
+    HeldLock lock = client.acquire(name);
+    assertThrows(InvalidRequestException.class, () -> client.acquire("half \ud83d"));
+    assertThrows(InvalidRequestException.class, () -> client.acquire("x".repeat(2 << 20)));
+    assertThrows(InvalidRequestException.class, () -> client.lease(request));
+    lock.release();
+  }
+
+  @Test
+  void aLockEndsAtItsMaximumHoldBeforeTheServerPassesItOn() throws Exception {
+    HeldLock lock = client.acquire(request.maxHold(Duration.ofSeconds(1)));
+    rival.acquire(name);
+    assertFalse(lock.isHeld());
+    assertInstanceOf(LockLostException.class, failureOf(lock.releaseAsync()));
+  }
+
+  @Test
+  void withoutAGracePeriodLocksWorkToo() throws Exception {
+    try (var bound = LockClient.builder().grace(Duration.ZERO).build()) {
+      assertTrue(bound.withLock(name, HeldLock::isHeld));
+    }
   }
 
   @Test
   void acceptsJavaZonesAndDurationsInSchedules() throws Exception {
-    assertTrue(client.once(name + "a", Schedule.cron("0 3 * * *", ZoneId.of("Z")), lock -> {}));
-    assertTrue(client.once(name + "b", Schedule.every(Duration.ofHours(1)), lock -> {}));
+    var daily = Schedule.cron("0 3 * * *").zone(ZoneId.of("Z"));
+    assertTrue(client.once(name + "a", daily, run -> assertEquals(1, run.attempt())).ran());
+    assertEquals(new JobResult(false, "succeeded"), client.once(name + "a", daily, run -> fail()));
+    client.once(name + "a", daily.force(), run -> assertTrue(run.lastSuccess().isPresent()));
+    assertTrue(client.once(name + "b", Schedule.every(Duration.ofHours(1)), run -> {}).ran());
   }
 
   @Test
-  void acceptsTheAddressesOfOtherClients() {
-    assertEquals(URI.create("https://a:13124"), Settings.httpAddress("distrilocks://a:13123"));
-    assertEquals(URI.create("http://[::1]:13124"), Settings.httpAddress(" distrilock://[::1]"));
-    assertEquals(URI.create("https://a/locks"), Settings.httpAddress("wss://a/locks/v1/ws"));
-    for (String address : List.of("", "a:1", "ftp://a", "distrilock://a:1", "http://user@a")) {
-      assertThrows(InvalidRequestException.class, () -> Settings.httpAddress(address));
-    }
+  void recordsWhyAJobHasFailed() {
+    var yearly = Schedule.cron("@yearly");
+    LockClient.Job<RuntimeException> failing =
+        run -> {
+          throw new IllegalStateException("secret");
+        };
+    assertThrows(IllegalStateException.class, () -> client.once(name, yearly, failing));
+    assertThrows(IllegalStateException.class, () -> client.once(name, yearly.hideError(), failing));
+    var limited = request.maxHold(Duration.ofSeconds(1));
+    assertThrows(
+        LockLostException.class, () -> client.once(limited, yearly, run -> Thread.sleep(10_000)));
+    eventually(() -> isFree(name));
+    assertEquals(
+        List.of("failed", "failed java.lang.IllegalStateException: secret", "timed-out"),
+        runs(name).stream().sorted().toList());
+  }
+
+  private static Throwable failureOf(CompletableFuture<?> future) {
+    return assertThrows(CompletionException.class, future::join).getCause();
   }
 }

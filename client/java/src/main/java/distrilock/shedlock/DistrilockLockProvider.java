@@ -51,7 +51,13 @@ public final class DistrilockLockProvider implements ExtensibleLockProvider {
     } catch (InterruptedException e) {
       Thread.currentThread().interrupt();
       return Optional.empty();
+    } catch (LockException e) {
+      throw forShedLock(e);
     }
+  }
+
+  private static RuntimeException forShedLock(LockException e) {
+    return new net.javacrumbs.shedlock.support.LockException(e.getMessage(), e);
   }
 
   private static final class LeasedLock extends AbstractSimpleLock {
@@ -98,6 +104,8 @@ public final class DistrilockLockProvider implements ExtensibleLockProvider {
         return Optional.of(new LeasedLock(lease, configuration));
       } catch (LockLostException e) {
         return Optional.empty();
+      } catch (LockException e) {
+        throw forShedLock(e);
       }
     }
 

@@ -1,0 +1,14 @@
+package distrilock;
+
+import java.util.UUID;
+import org.junit.jupiter.api.AutoClose;
+import org.junit.jupiter.api.Timeout;
+
+/** The fixture of the tests that need a server. The scenarios in tests/clients cover the rest. */
+@Timeout(30)
+abstract class ClientFixture {
+  @AutoClose final LockClient client = LockClient.create();
+  @AutoClose final LockClient rival = LockClient.create();
+  final String name = "test/" + UUID.randomUUID();
+  final LockRequest request = LockRequest.of(name);
+}
