@@ -18,9 +18,13 @@ Deno.test("after a restart by node --watch, the new process gets the lock of the
   deepEqual([...new Set(watcher.output().match(/edit \d: \w+/g))], ["edit 0: acquired", "edit 1: acquired"]);
 });
 
-/** The node-cron recipe, changed to run every second and to print the outcome of each execution. */
+/**
+ * The node-cron recipe, changed to run every second, to lock for 5 s, and to print the outcome of each
+ * execution.
+ */
 const SCHEDULER = {
-  "schedule.js": recipes("schedule.js")["schedule.js"]!.replace('"0 3 * * *"', '"* * * * * *"') + `
+  "schedule.js": recipes("schedule.js")["schedule.js"]!.replace('"0 3 * * *"', '"* * * * * *"')
+    .replace("distributed: true", "distributed: true, distributedLease: 5_000") + `
     const [task] = cron.getTasks().values();
     task.on("execution:skipped", ({ date, reason }) => console.log("execution", +date, reason));`,
   "lib/report.js": `export const sendReport = ({ date }) => console.log("execution", +date, "ran");`,
@@ -51,6 +55,10 @@ Deno.test("node-cron runs each execution in one of three processes, although one
   const complete = () => outcomes([first, second, late]).filter(({ length }) => length === 3);
   await eventually("all processes report four executions", () => complete().length >= 4, 60_000);
   for (const each of complete()) deepEqual(each, ["not-elected", "not-elected", "ran"]);
+
+  await eventually("the first locks have ended", () => complete().length >= 6, 60_000);
+  const metrics = await (await fetch(`http://127.0.0.1:${daemon.httpPort}/metrics`)).text();
+  deepEqual(metrics.match(/^distrilock_losses_total\S* [1-9].*/gm), null);
 
   first.kill("SIGKILL");
   second.kill("SIGKILL");
