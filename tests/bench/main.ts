@@ -6,15 +6,25 @@
  */
 import { setTimeout as sleep } from "node:timers/promises";
 import { parseArgs } from "node:util";
+import { compiledCore, dependenciesOf, javac } from "../clients/drivers/java.ts";
 import { NO_ETCD } from "../support/etcd/etcd_cluster.ts";
 import { NO_ETCDCTL } from "../support/etcd/etcd_operator.ts";
 import { hasGo } from "../support/go.ts";
 import { type ManagedHost, ManagedHosts } from "../support/etcd/managed_hosts.ts";
 import { POSTGRES } from "../support/fencing/postgres_server.ts";
 import { REDIS_SERVER } from "../support/fencing/redis_server.ts";
+import { hasTool } from "../support/tools.ts";
 import type { Commands, Library, Workload } from "./application.ts";
 import { measureHistoryQueries } from "./history.ts";
-import { type Application, cpuMicros, HAS_ZOOKEEPER, memoryMb, type Server, Testbed } from "./processes.ts";
+import {
+  type Application,
+  cpuMicros,
+  HAS_ZOOKEEPER,
+  memoryMb,
+  ROOT,
+  type Server,
+  Testbed,
+} from "./processes.ts";
 import { comparisonTable, format, markdownTable, type Row, saveChart, saveSection } from "./report.ts";
 
 const NEW_NAMES = { title: "64 tasks, a new name every time", tasks: 64, names: "new" } as const;
@@ -30,6 +40,8 @@ const PLAIN_WORKLOADS: typeof WORKLOADS = [
   { title: "64 tasks, one plain name each", tasks: 64, names: "ownPlain" },
   { title: "64 tasks, a new plain name every time", tasks: 64, names: "newPlain" },
 ];
+const JAVA_LOCKS = 10_000;
+const JAVA_OUTAGE_MS = 6_000;
 const ROUNDS = 5;
 /** Differences of a few percent show only if the systems alternate faster than the machine's speed varies. */
 const FINE_SLICES = 5;
@@ -110,6 +122,39 @@ async function measureGo(bed: Testbed): Promise<string> {
     redsync: startGo("redsync", await bed.redis()),
   });
   return comparisonTable(rows, "redsync");
+}
+
+async function measureJava(bed: Testbed): Promise<string> {
+  const libraries = `${await compiledCore()}:${await dependenciesOf(`${ROOT}tests/bench/java`)}`;
+  const classPath = await javac([`${ROOT}tests/bench/java/Bench.java`], libraries);
+  const startJava = (library: string, server: Server) =>
+    bed.program("java", ["-cp", classPath, "Bench", library, String(server.port)], library, server);
+  const [flags, redis] = [["--directory", bed.directory()], await bed.redis()];
+  const daemon = await bed.daemon(current, flags);
+  const systems = { distrilock: startJava("distrilock", daemon), Redisson: startJava("redisson", redis) };
+  // The JVM needs longer than the others to compile its hot code.
+  for (const system of Object.values(systems)) await system.call("run", NEW_NAMES, 15 * roundMs);
+  const rows = await measure(systems);
+
+  console.error("… holding locks through a restart");
+  const [ours, theirs] = [startJava("distrilock", daemon), startJava("redisson", redis)];
+  for (const holder of [theirs, ours]) await holder.call("hold", JAVA_LOCKS, 1, {});
+  const threads = [await ours.call("threads")];
+  await daemon[Symbol.asyncDispose]();
+  await sleep(JAVA_OUTAGE_MS);
+  threads.push(await ours.call("threads"));
+  await bed.daemon(current, flags, daemon.port);
+  // A release returns after 2 s even without a server, so let a session that has not resumed expire first.
+  await sleep(30_000);
+  threads.push(await ours.call("threads"));
+  const held = markdownTable([`With ${JAVA_LOCKS.toLocaleString("en")} locks held`, "Result"], [
+    ["Threads of the library", `${Math.max(...threads)} (Redisson: ${await theirs.call("threads")})`],
+    [
+      `Locks lost after SIGKILL and ${JAVA_OUTAGE_MS / 1_000} s of outage`,
+      `${JAVA_LOCKS - await ours.call("resume")}`,
+    ],
+  ]);
+  return `${comparisonTable(rows, "Redisson")}\n\n${held}`;
 }
 
 /** Starts daemons on an etcd of their own, with one member per daemon. */
@@ -259,6 +304,11 @@ const SECTIONS = [
     name: "go",
     run: measureGo,
     missing: REDIS_SERVER && hasGo(26) ? undefined : "Redis or Go 1.26 is not installed",
+  },
+  {
+    name: "java",
+    run: measureJava,
+    missing: REDIS_SERVER && hasTool("mvn") ? undefined : "Redis or Maven is not installed",
   },
   { name: "etcd", run: measureEtcd, missing: NO_ETCD },
   { name: "failover", run: measureFailover, missing: NO_ETCD ?? NO_ETCDCTL },

@@ -45,13 +45,16 @@ export interface Server {
   readonly pids: readonly number[];
 }
 
+/** The Java application can also count the threads of its library. */
+type AnyCommands = Commands & { threads(): number };
+
 /** A running `application.ts`. */
 export interface Application {
   readonly server: Server;
-  call<C extends keyof Commands>(
+  call<C extends keyof AnyCommands>(
     command: C,
-    ...args: Parameters<Commands[C]>
-  ): Promise<Awaited<ReturnType<Commands[C]>>>;
+    ...args: Parameters<AnyCommands[C]>
+  ): Promise<Awaited<ReturnType<AnyCommands[C]>>>;
 }
 
 /** Starts processes and creates directories, and removes them on disposal. */
