@@ -2,6 +2,7 @@
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { type Client, connect, type Lock, LockBusyError, LockLostError } from "../../../client/mod.ts";
+import { compiledCore, JAVA } from "../../clients/drivers/java.ts";
 import { hasOpenssl, makeCertificates } from "../../support/daemon/certificates.ts";
 import { startProcess } from "../../support/daemon/command.ts";
 import { startDaemon, temporaryDirectory } from "../../support/daemon/daemon.ts";
@@ -93,6 +94,12 @@ Deno.test("the replacements in the Redis table behave as it says", async (test) 
     });
   }
 
+  await step("SET NX PX deduplicates after a release too", async (one, two) => {
+    await (await migrated("deduplicate", one)).release();
+    equal(await migrated("deduplicate", two), null);
+    await eventually("the name is free again", async () => (await two.who("a")).heldCount === 0);
+  });
+
   await step("the body of redlock.using gets a signal, and its wait is limited", async (one, two) => {
     await rejects(migrated("redlock.using", one, () => Promise.reject(new RangeError())), RangeError);
     const lost = migrated("redlock.using", one, async (signal) => {
@@ -139,11 +146,11 @@ with distrilock.connect() as client:
   equal(output, "KeyError\nKeyError\nLockBusyError\n");
 });
 
-const hasClients = hasGo() && hasTool("python3") && hasTool("node") && hasOpenssl();
+const hasClients = hasGo() && hasTool("python3") && hasTool("node") && JAVA.isInstalled() && hasOpenssl();
 const NGINX = findProgram("nginx", ["/usr/sbin"]);
 const requirement = requiringProgram(
   NGINX,
-  "the TLS guide's proxy serves the npm CLI, Go and Python",
+  "the TLS guide's proxy serves the npm CLI, Go, Python and Java",
   "nginx-light",
 );
 
@@ -167,12 +174,14 @@ Deno.test({ ...requirement, ignore: requirement.ignore || !hasClients }, async (
     codeBlocks(sectionOf(page, heading), language)[0]!.text;
   Deno.writeTextFileSync(`${path}/main.go`, example("guides/go", "Go", "go"));
   Deno.writeTextFileSync(`${path}/main.py`, 'import distrilock\nwith distrilock.lock("a"): print("working")');
+  Deno.writeTextFileSync(`${path}/Rebill.java`, example("guides/java", "Java", "java"));
   const scripts = [
     `cd "$1/client"; "$2" pack --allow-dirty --output "$0/client.tgz" >&2; cd "$0"; tar xzf client.tgz
       node package/cli/distrilock.js lock a -- echo working`,
     `cd "$0"; go mod init example; go mod edit -require distrilock@v0.0.0 -replace "distrilock=$1/client/go"
       go mod tidy; go run .`,
     'python3 "$0/main.py"',
+    `java -cp "${await compiledCore()}" "$0/Rebill.java"`,
   ];
   for (const script of scripts) {
     match(await outputOf(["sh", "-ec", script, path, ROOT, Deno.execPath()], environment), /^working/);
