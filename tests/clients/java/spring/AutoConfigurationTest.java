@@ -12,7 +12,7 @@ import org.springframework.context.annotation.Bean;
 import org.springframework.integration.support.locks.DefaultLockRegistry;
 import org.springframework.integration.support.locks.LockRegistry;
 
-@Timeout(60)
+@Timeout(value = 30, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
 class AutoConfigurationTest {
   static class OwnBeans {
     @Bean

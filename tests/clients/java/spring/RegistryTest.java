@@ -26,7 +26,7 @@ import org.springframework.integration.support.locks.LockRegistry;
 import org.springframework.integration.support.locks.RenewableLockRegistry;
 
 /** The contract of a registry. Raw types let this compile with Spring Integration 6 and 7. */
-@Timeout(60)
+@Timeout(value = 30, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
 @SuppressWarnings({"rawtypes", "unchecked"})
 class RegistryTest {
   @AutoClose static final ConfigurableApplicationContext context = Application.start();

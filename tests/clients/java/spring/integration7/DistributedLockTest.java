@@ -16,7 +16,7 @@ import org.springframework.integration.support.locks.DistributedLock;
 import org.springframework.scheduling.concurrent.ThreadPoolTaskScheduler;
 
 /** Locks with a TTL, which Spring Integration 7 has added. */
-@Timeout(60)
+@Timeout(value = 30, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
 class DistributedLockTest {
   private static final Duration TTL = Duration.ofSeconds(1);
 
