@@ -128,6 +128,16 @@ test("refuses a certificate for another host name", async (stage) => {
   match(JSON.stringify(await driver.acquire("mine/a").response()), /No subject alternative DNS name/);
 });
 
+test("[P-51] releases a lease at a server that is draining", async (stage) => {
+  const { driver, rival, server } = await stage.start();
+  const { key } = await rival.lease("a", { ttl: "1m" });
+  await rival.administrator.drain();
+  const lease = driver.send("restore", { name: "a", key });
+  await lease.succeeds();
+  await driver.release(lease).succeeds();
+  await within("the server exits", server.status, 10_000);
+});
+
 test("moves its locks and waits away from a frozen server", async (stage) => {
   const { active, standby } = await stage.cluster();
   const driver = await stage.driver([standby, active]);

@@ -103,6 +103,16 @@ class LockClientTest extends ClientFixture {
   }
 
   @Test
+  void closingStopsTheClientsThreads() {
+    client.acquireAsync(request.ttl(MINUTE)).join().onLost(error -> {});
+    client.close();
+    eventually(
+        () ->
+            Thread.getAllStackTraces().keySet().stream()
+                .noneMatch(thread -> thread.getName().startsWith("distrilock-")));
+  }
+
+  @Test
   void thousandsOfFuturesWaitInOrderWithoutThreads() throws Exception {
     HeldLock blocker = rival.acquire(name);
     int threadsBefore = Thread.activeCount();
