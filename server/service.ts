@@ -19,7 +19,7 @@
  */
 import { Buffer } from "node:buffer";
 import process from "node:process";
-import type { Guarantee, ServerHealth } from "../client/protocol/messages.ts";
+import type { Guarantee, RecoveryStatus } from "../client/protocol/messages.ts";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../client/typescript/transport/transport.ts";
 import { TextHandler } from "./api/compat/godistlock.ts";
@@ -52,6 +52,7 @@ import { LockCounters, StoreCounters } from "./observe/counters.ts";
 import { isHealthy, readinessChecks } from "./observe/health.ts";
 import { EventLoopLag, Statistics } from "./observe/statistics.ts";
 import { type ClusterView, HealthMonitor } from "./observe/health_monitor.ts";
+import type { ServerReport } from "./observe/health_report.ts";
 import { type MetricSources, type ProcessStats, renderMetrics } from "./observe/metrics.ts";
 import { NameClasses } from "./observe/name_classes.ts";
 import { assert } from "./runtime/assert.ts";
@@ -66,7 +67,7 @@ import { randomString } from "./runtime/random_string.ts";
 import { Scheduler } from "./runtime/scheduler.ts";
 import { within } from "./runtime/within.ts";
 import type { Authenticator } from "./auth/access.ts";
-import { Administration } from "./session/administration.ts";
+import { Administration, type Roster } from "./session/administration.ts";
 import { Leases } from "./session/leases.ts";
 import type { Standby } from "./session/session.ts";
 import { type Daemons, Sessions } from "./session/sessions.ts";
@@ -111,6 +112,8 @@ export interface ServiceContext {
   readonly compactionBytesMin?: number | undefined;
   /** Opens a term's lock files. Absent if there are none. */
   readonly openLockFiles?: ((host: LockFilesHost, parts: TermParts) => LockFiles) | undefined;
+  /** Present with managed etcd. */
+  readonly roster?: Roster | undefined;
   readonly authenticator: Authenticator;
   readonly reloads: MetricSources["reloads"];
   readonly tracing?: TableObserver | undefined;
@@ -120,6 +123,8 @@ export interface ServiceContext {
   addresses(): DaemonAddresses | undefined;
   /** Returns when the first of the daemon's certificates expires, in Unix milliseconds, or Infinity. */
   certificateExpires(): number;
+  /** See `HealthSources`. */
+  readonly memberFault?: () => string | undefined;
   /** Applies the daemon's socket options to the connections of a listening port. */
   tunePort(port: number): void;
   /** Starts shutting the daemon down, at an administrator's request. */
@@ -333,12 +338,23 @@ export class Service {
   }
 
   #start(restored: readonly RestoredSession[]): void {
-    this.#batch(() => this.#sessions.restore(restored));
+    this.#batch(() => {
+      this.#opened.store.recovery.start((recovery) => this.#reportRecovery(recovery));
+      this.#sessions.restore(restored);
+    });
     this.#leases.restore();
     this.#jobs.start();
     this.#health.schedule();
     this.#startHttp();
     void this.#recorder?.flush();
+  }
+
+  #reportRecovery({ cause, at, tokenFloor, resumesIn, message }: RecoveryStatus): void {
+    const { log, notifier } = this.#context;
+    const fields = { cause, tokenFloor, pauseMs: resumesIn };
+    log.warn("store.recovery", { ...fields, warning: message });
+    notifier?.notify({ id: `store.recovery:${at}`, type: "store.recovery", text: message, fields });
+    this.#recorder?.addGap({ from: at, to: at + resumesIn, message });
   }
 
   get guarantee(): Guarantee {
@@ -381,8 +397,8 @@ export class Service {
   }
 
   /** Describes this daemon for the health report. */
-  describeServer(): ServerHealth {
-    const { serverName: name, certificateExpires } = this.#context;
+  describeServer(): ServerReport {
+    const { serverName: name, certificateExpires, clock, authenticator } = this.#context;
     const { store, cluster } = this.#opened;
     const expires = certificateExpires();
     const problem = store.problem ?? (store.available ? undefined : "its store is unavailable.");
@@ -392,6 +408,8 @@ export class Service {
       version: SOFTWARE_VERSION,
       certificateExpires: Number.isFinite(expires) ? expires : undefined,
       error: this.#sessions.drain.hasBegun ? "it is shutting down." : problem,
+      wallMs: clock.wallMs(),
+      accessKeys: authenticator.fingerprint,
     };
   }
 
@@ -625,7 +643,12 @@ export class Service {
     const { connections } = this;
     const sessions = this.#sessions;
     const readiness = () =>
-      readinessChecks({ store, isDraining: sessions.drain.hasBegun, refusal: () => connections.refusal });
+      readinessChecks({
+        store,
+        isDraining: sessions.drain.hasBegun,
+        refusal: () => connections.refusal,
+        memberFault: this.#context.memberFault,
+      });
     const sources: Omit<MetricSources, "jobs" | "health" | "census"> = {
       jobRuns: this.#jobs.counts,
       build: { version: SOFTWARE_VERSION, store: storeKind, guarantee: store.guarantee },
@@ -663,6 +686,7 @@ export class Service {
       limits,
       log: throttledLog(log, this.#resources.use(new Throttle()), isThrottled),
       notifier,
+      serverWithWrongClock: () => this.#health.isClockWrong ? this.#context.serverName : undefined,
       watchIntervalMs: jobWatchIntervalMs,
       batch: this.#batch,
     });
@@ -688,6 +712,7 @@ export class Service {
       batch: this.#batch,
       daemon: { version: SOFTWARE_VERSION, server, store, ...where, limits: { ...limits } },
       health: this.#health,
+      roster: this.#context.roster,
       connectionCount: () => this.connections.size,
       // Draining runs its own batch, so it must start after the request's batch.
       drain: () => queueMicrotask(requestDrain),

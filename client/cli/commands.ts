@@ -7,14 +7,14 @@
 import { VALUE_BYTES_MAX } from "../protocol/limits.ts";
 import type { Command, OptionSpec } from "./command.ts";
 import { acquire, release, renew } from "./acquire.ts";
-import { backup, restore } from "./backup.ts";
+import { backup, restore, resumeGrants } from "./backup.ts";
 import { history, top } from "./history.ts";
 import { jobs } from "./jobs.ts";
 import { lead, lock } from "./lock.ts";
 import { once } from "./once.ts";
 import { OUTPUT_OPTION } from "./output.ts";
 import { breakLock, drain, explain, kick, ls, sessions, value, verify, watch, who } from "./requests.ts";
-import { forget, status } from "./status.ts";
+import { status } from "./status.ts";
 
 /** Connection options shared by all commands that contact a daemon. */
 export const SERVER_OPTIONS: readonly OptionSpec[] = [
@@ -532,7 +532,7 @@ A TIME is a duration before now (2h), a local time (03:00 or "2027-01-31 03:00:1
     operands: "NAME [TEXT]",
     summary: "Get or set the value stored with a lock",
     description:
-      `Without TEXT, prints the stored value without waiting for the lock. Exits with 1 if there is no value. If the last writer died while holding the lock, the value is invalid: it is still printed, but the exit code is 76.
+      `Without TEXT, prints the stored value without waiting for the lock. Exits with 1 if there is no value. If the last writer died while holding the lock, or the store has lost data since, the value is invalid: it is still printed, but the exit code is 76.
 
 With TEXT, acquires NAME in update (PW) mode, stores TEXT (up to ${VALUE_BYTES_MAX} bytes; '' deletes the value) and releases the lock. Exits with 75 if the lock is not acquired in time.`,
     options: [...waitOptions(), ...QUERY_OPTIONS],
@@ -620,17 +620,6 @@ The lock can be lost right after the check. For full protection, have the resour
     run: drain,
   },
   {
-    name: "forget",
-    group: "operation",
-    operands: "SERVER",
-    summary: "Stop reporting a retired server as down",
-    description:
-      "A store remembers its servers, and is degraded while one of them is down. Run this after removing a server without replacing it. etcd's membership does not change. Exits with 1 if no server of that name is down.",
-    options: SERVER_OPTIONS,
-    examples: [["distrilock forget lock4", "After shrinking a cluster"]],
-    run: forget,
-  },
-  {
     name: "backup",
     group: "recovery",
     operands: "FILE",
@@ -647,9 +636,28 @@ The lock can be lost right after the check. For full protection, have the resour
     operands: "FILE",
     summary: "Load a backup into a new server",
     description:
-      "Loads a backup into a running server with any kind of store, and raises its fencing tokens above the old server's. Stop the clients and the old server first. Nothing changes if FILE is damaged, or if the server already has values, jobs or locks. If a restore is interrupted, repeat it. Requires the admin permission.",
-    options: [{ name: "force", help: "Restore even if locks were held during the backup" }, ...QUERY_OPTIONS],
+      "Loads a backup into a running server with any kind of store, and raises its fencing tokens above the old server's. Stop the clients and the old server first. Nothing changes if FILE is damaged, or if the server already has values, jobs or locks. If a restore is interrupted, repeat it. Grants then pause for 60 s or more, and the values are marked invalid, because the backup may be outdated. Requires the admin permission.",
+    options: [
+      { name: "force", help: "Restore even if locks were held during the backup" },
+      {
+        name: "up-to-date",
+        help: "Nothing has changed since the backup: skip the pause, and keep the values valid",
+      },
+      { name: "tokens-above", value: "TOKEN", help: "Make all future fencing tokens exceed TOKEN" },
+      ...QUERY_OPTIONS,
+    ],
     examples: [["distrilock restore locks.backup --server distrilock://lock1", "Move to a new cluster"]],
     run: restore,
+  },
+  {
+    name: "resume-grants",
+    group: "recovery",
+    operands: "",
+    summary: "End the pause after a recovery",
+    description:
+      "After a power failure, a repair, a restore or a loss of etcd's data, the server grants no locks until the holders of any missing locks have given up. This command ends that pause. Run it only if those holders have stopped. Requires the admin permission.",
+    options: SERVER_OPTIONS,
+    examples: [["distrilock resume-grants", "After stopping all clients"]],
+    run: resumeGrants,
   },
 ];

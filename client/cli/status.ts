@@ -1,11 +1,11 @@
 /**
- * `distrilock status` and `distrilock forget`.
+ * `distrilock status`.
  *
  * @module
  */
 import type { DaemonStatus, EtcdMemberHealth, Health } from "../protocol/messages.ts";
 import { EXIT_CODES, type ParsedArgs } from "./command.ts";
-import { age, layOut, printMessage, printResult, table, type TableOptions } from "./output.ts";
+import { age, layOut, printResult, table, type TableOptions } from "./output.ts";
 import { withClient } from "./session.ts";
 
 /** Shows the status of the daemon and the health of its cluster. */
@@ -19,25 +19,22 @@ export async function status(args: ParsedArgs): Promise<number> {
       summaryText(found, health, options),
       ...memberTables(health, options),
       findingsText(health),
+      recoveryText(found),
     ];
     return sections.filter((text) => text !== "").join("\n");
   });
   return args.has("check") && health.state !== "healthy" ? EXIT_CODES.nothing : EXIT_CODES.ok;
 }
 
-/** Removes a retired server from the health report. */
-export async function forget(args: ParsedArgs): Promise<number> {
-  const [server = ""] = args.operands;
-  if (await withClient(args, ({ administrator }) => administrator.forget(server))) {
-    printMessage(`The cluster no longer expects server ${server}.`);
-    return EXIT_CODES.ok;
-  }
-  printMessage(`Cannot forget ${server}: no server of that name is down. See "distrilock status".`);
-  return EXIT_CODES.nothing;
+function recoveryText({ recovery }: DaemonStatus): string {
+  if (!recovery) return "";
+  const { at, cause, resumesIn, message } = recovery;
+  const last = `Last recovery: ${new Date(at).toISOString()} (${cause}).`;
+  return resumesIn > 0 ? `${last} Grants resume in ${age(resumesIn)}.\n${message}\n` : `${last}\n`;
 }
 
 function summaryText(found: DaemonStatus, health: Health, { isWide, width }: TableOptions): string {
-  const { counts, limits, uptime, draining, ...plain } = found;
+  const { counts, limits, uptime, draining, recovery: _, ...plain } = found;
   const { state, failuresTolerated } = health;
   const rows: Record<string, unknown> = {
     ...plain,

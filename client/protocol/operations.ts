@@ -28,7 +28,7 @@ export interface OperationSchema {
   /** Values for absent fields. */
   readonly defaults?: Readonly<Record<string, unknown>>;
   /** The required permission. Omitted for operations that affect only the caller's own session. */
-  readonly permission?: "read" | "acquire" | "break" | "admin";
+  readonly permission?: "read" | "acquire" | "break" | "monitor" | "admin";
   /** The fields of the response, besides `id` and `ok`. */
   readonly response: FieldSchema;
 }
@@ -475,7 +475,7 @@ export const OPERATIONS = {
   /** Returns the status of the daemon. */
   status: {
     fields: {},
-    permission: "admin",
+    permission: "monitor",
     response: {
       version: "text",
       server: "text",
@@ -485,6 +485,7 @@ export const OPERATIONS = {
       store: "text",
       directory: "text?",
       draining: "flag",
+      recovery: "recovery?",
       counts: "counts",
       limits: "numbers",
     },
@@ -492,7 +493,7 @@ export const OPERATIONS = {
   /** Checks every daemon and etcd member. */
   health: {
     fields: {},
-    permission: "admin",
+    permission: "monitor",
     response: {
       state: "healthState",
       problems: "text[]",
@@ -502,8 +503,10 @@ export const OPERATIONS = {
       etcdMembers: "etcdMemberHealth[]",
     },
   },
-  /** Stops expecting a daemon that is down. */
-  forget: { fields: { server: "text" }, permission: "admin", response: { found: "flag" } },
+  /** Admits a host to a managed etcd cluster. */
+  addServer: { fields: { server: "text" }, permission: "admin", response: { member: "text" } },
+  /** Stops expecting a daemon that is down, and removes its managed etcd member. */
+  removeServer: { fields: { server: "text" }, permission: "admin", response: { found: "flag" } },
   /** Returns a chunk of a backup file. Offset 0 takes the backup, and the last chunk has the summary. */
   backup: {
     fields: { offset: "count" },
@@ -512,10 +515,19 @@ export const OPERATIONS = {
   },
   /** Sends a chunk of a backup file. The last one, without `more`, restores the backup. */
   restore: {
-    fields: { offset: "count", data: "base64", more: "flag?", force: "flag?" },
+    fields: {
+      offset: "count",
+      data: "base64",
+      more: "flag?",
+      force: "flag?",
+      upToDate: "flag?",
+      tokensAbove: "count?",
+    },
     permission: "admin",
-    response: { summary: "backupSummary?" },
+    response: { summary: "backupSummary?", recovery: "recovery?" },
   },
+  /** Ends the pause of a recovery. */
+  resumeGrants: { fields: {}, permission: "admin", response: { wasPaused: "flag" } },
   /** Starts a graceful shutdown of the daemon. */
   drain: {
     fields: {},
@@ -685,6 +697,17 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     expires: "time?",
     locks: "count",
     waits: "count",
+  },
+  /** The last time that acknowledged state may have been lost. */
+  recovery: {
+    cause: "recoveryCause",
+    at: "time",
+    /** All later fencing tokens exceed this. */
+    tokenFloor: "count",
+    /** How long grants stay paused, or 0. */
+    resumesIn: "ms",
+    /** What happened, and what to do. */
+    message: "text",
   },
   backupSummary: {
     server: "text",

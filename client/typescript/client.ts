@@ -69,6 +69,7 @@ import type {
   NameReport,
   NameState,
   Party,
+  RecoveryStatus,
   ResponseByOperation,
   SessionState,
   TopPage,
@@ -979,7 +980,7 @@ export type ConnectedClient =
 
 /**
  * Server administration, available as `client.administrator`. Methods reject with `DENIED` without the
- * `admin` permission.
+ * `admin` permission. For `status` and `health`, the `monitor` permission is enough.
  *
  * ```ts ignore
  * for await (const { session, locks } of client.administrator.sessions()) console.log(session, locks);
@@ -1027,9 +1028,20 @@ export class Administrator {
     return health;
   }
 
-  /** Removes a retired server from {@link health}. Resolves to false if no server of that name is down. */
-  async forget(server: string): Promise<boolean> {
-    return (await this.#failover.request("forget", { server })).found;
+  /**
+   * Admits a host to a cluster with managed etcd. Resolves to the name that {@link health} gives its member,
+   * which is a learner until the host has started and caught up.
+   */
+  async addServer(server: string): Promise<string> {
+    return (await this.#failover.request("addServer", { server })).member;
+  }
+
+  /**
+   * Removes a retired server from {@link health} and from a managed etcd cluster. Resolves to false if no
+   * server of that name is down.
+   */
+  async removeServer(server: string): Promise<boolean> {
+    return (await this.#failover.request("removeServer", { server })).found;
   }
 
   /** Backs up the server's values, job records and token floor. `file` is the input of {@link restore}. */
@@ -1045,24 +1057,44 @@ export class Administrator {
   }
 
   /**
-   * Restores a backup into a server that has no data and no locks.
+   * Restores a backup into a server that has no data and no locks. Grants then pause for 60 s or more, and
+   * the values are invalid, unless `upToDate` declares that nothing has changed since the backup. All later
+   * fencing tokens exceed `recovery.tokenFloor`, which is at least `tokensAbove`.
    *
-   * @throws {LockError} `BAD_REQUEST` if the file is damaged or the server has data. `BUSY` if the server has
-   * locks, or if locks were held during the backup and `force` is not set.
+   * @throws {LockError} `BAD_REQUEST` if the file is damaged or the server has data. `UNSUPPORTED` if a newer
+   * version has written it. `BUSY` if the server has locks, or if locks were held during the backup and
+   * `force` is not set.
    */
-  async restore(file: Uint8Array, options: { readonly force?: boolean } = {}): Promise<BackupSummary> {
-    const { force } = checkedOptions(options, ["force"]);
+  async restore(
+    file: Uint8Array,
+    options: {
+      readonly force?: boolean;
+      readonly upToDate?: boolean;
+      readonly tokensAbove?: number | undefined;
+    } = {},
+  ): Promise<BackupSummary & { readonly recovery: RecoveryStatus }> {
+    const { force, upToDate, tokensAbove } = checkedOptions(options, ["force", "upToDate", "tokensAbove"]);
     for (let offset = 0;; offset += BACKUP_CHUNK_BYTES) {
       const end = offset + BACKUP_CHUNK_BYTES;
       const data = btoa(String.fromCharCode(...file.subarray(offset, end)));
-      const { summary } = await this.#failover.request("restore", {
+      const { summary, recovery } = await this.#failover.request("restore", {
         offset,
         data,
         more: end < file.length,
         force,
+        upToDate,
+        tokensAbove,
       });
-      if (summary) return summary;
+      if (summary && recovery) return { ...summary, recovery };
     }
+  }
+
+  /**
+   * Ends the pause after a recovery. Call it only once the holders of any missing locks have stopped.
+   * Resolves to false if grants were not paused.
+   */
+  async resumeGrants(): Promise<boolean> {
+    return (await this.#failover.request("resumeGrants", {})).wasPaused;
   }
 
   /** Starts a graceful server shutdown. Resolves to the maximum milliseconds that holders have to finish. */

@@ -8,8 +8,11 @@ import type { ClientProfile } from "../../client/protocol/messages.ts";
 import { clientText, isAccessKeyText } from "../../client/protocol/text.ts";
 import { refuse } from "../runtime/refusal.ts";
 
-/** The permissions: see who holds a name, lock it, break other clients' locks, and administer the daemon. */
-export const PERMISSIONS = ["read", "acquire", "break", "admin"] as const;
+/**
+ * The permissions: see who holds a name, lock it, break other clients' locks, see the daemon's status and
+ * health, and administer the daemon. `admin` includes `monitor`.
+ */
+export const PERMISSIONS = ["read", "acquire", "break", "monitor", "admin"] as const;
 
 export type Permission = typeof PERMISSIONS[number];
 
@@ -52,6 +55,8 @@ export interface Authenticator {
   readonly allowsAnonymous: boolean;
   /** When the next access key expires, in Unix milliseconds, or Infinity if none does. */
   readonly nextExpiryWallMs: number;
+  /** Equal on two daemons if they have loaded the same keys and permissions, in any order. */
+  readonly fingerprint: string;
   /**
    * Authenticates an access key, or an anonymous client if there is none. `peer` is the client's address.
    * Throws a {@link Refusal}, which is the same for every wrong key, so that guessing reveals nothing.
@@ -92,6 +97,7 @@ export function accessOfRestored(authenticator: Authenticator, subject: string, 
 export const NO_AUTHENTICATION: Authenticator = Object.freeze({
   allowsAnonymous: true,
   nextExpiryWallMs: Infinity,
+  fingerprint: "none",
   knows: () => true,
   authenticate: (_accessKey: string | undefined, peer?: string) =>
     peer === undefined ? OPEN_ACCESS : { ...OPEN_ACCESS, account: peer },

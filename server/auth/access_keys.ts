@@ -71,6 +71,11 @@ export class KeyAuthenticator implements Authenticator {
     });
   }
 
+  get fingerprint(): string {
+    const lines = [...this.#entries.values()].map((entry) => JSON.stringify(entry));
+    return createHash("sha256").update(lines.sort().join("\n")).digest("base64");
+  }
+
   get allowsAnonymous(): boolean {
     return this.#find(ANONYMOUS_KEY) !== undefined;
   }
@@ -379,8 +384,8 @@ export function parseRule(text: string): readonly Rule[] | RuleFault {
     if (!permission) {
       return { fault: `unknown permission ${JSON.stringify(field)} (expected ${PERMISSIONS.join(", ")})` };
     }
-    if (permission === "admin" && shape !== "*") {
-      return { fault: 'admin applies to the whole server, so its pattern must be "*"' };
+    if ((permission === "admin" || permission === "monitor") && shape !== "*") {
+      return { fault: `${permission} applies to the whole server, so its pattern must be "*"` };
     }
     rules.push({ permission, allows: not === "", pattern, whole });
   }

@@ -3,11 +3,12 @@
  * errors.
  *
  * Exit codes (sysexits.h): 0 after a regular stop, 64 for an invalid flag, 69 when the daemon cannot start,
- * 70 after an internal error.
+ * 70 after an internal error, 75 when the daemon must be restarted.
  *
  * @module
  */
 import { setTimeout as sleep } from "node:timers/promises";
+import { parseTokenFloor } from "../../client/cli/backup.ts";
 import { EXIT_CODES, type ParsedArgs } from "../../client/cli/command.ts";
 import { durationText, printData, printMessage } from "../../client/cli/output.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
@@ -37,12 +38,13 @@ import { type Audit, AuditFile, auditInLog } from "../observe/audit.ts";
 import { fetchSecretUrl, loadTracing, type Tracing } from "../observe/tracing.ts";
 import { AccessKeysFileError } from "../auth/access_keys.ts";
 import { EtcdFault } from "../store/etcd/calls.ts";
-import { KeyLayoutError } from "../store/etcd/terms.ts";
-import { JournalDamagedError } from "../store/journal/codec.ts";
+import { EarlierFormatError, JournalError } from "../store/journal/format.ts";
 import { DirectoryError } from "../store/directory/errors.ts";
 
 /** Exit code after an internal error. */
 const EXIT_INTERNAL_ERROR = 70;
+/** Exit code that makes systemd and container runtimes restart the daemon. */
+const EXIT_RESTART = 75;
 
 /**
  * Signals within this window count as one. Wrappers such as `deno task` and timeout(1) forward signals that
@@ -143,11 +145,20 @@ export async function doctor(argv: readonly string[]): Promise<number> {
 /** Runs `distrilock repair`. Resolves to the exit code. */
 export async function repair(args: ParsedArgs): Promise<number> {
   return await reportStartErrors(async () => {
-    const { parseToken, runRepair } = await import("./repair.ts");
+    const { runRepair } = await import("./repair.ts");
     const config = configOf(args, readEnvironment, Deno.readTextFileSync);
-    await printData(await runRepair(config, parseToken(args.text("tokens-above"))));
+    const cause = args.has("rolled-back") ? "rollback" : undefined;
+    const tokensAbove = parseTokenFloor(args.text("tokens-above"));
+    await printData(await runRepair(config, { cause, tokensAbove }));
     return EXIT_CODES.ok;
   });
+}
+
+/** Runs `distrilock cluster`. Resolves to the exit code. */
+export async function cluster(args: ParsedArgs): Promise<number> {
+  return await reportStartErrors(async () =>
+    await (await import("./cluster.ts")).runCluster(args, readEnvironment)
+  );
 }
 
 /** Returns a watch for each component of {@link Daemon.reloads} that reads files. */
@@ -189,8 +200,8 @@ function isStartError(error: unknown): error is Error {
   const kinds = [
     LibcUnavailableError,
     DirectoryError,
-    JournalDamagedError,
-    KeyLayoutError,
+    JournalError,
+    EarlierFormatError,
     EtcdFault,
     LimitsError,
     MemberError,
@@ -338,10 +349,14 @@ async function startMember(
   checkCaBundle(options.tls?.().ca);
   const [ours, ...others] = options.endpoints as [string, ...string[]];
   const own = new GrpcCalls({ ...options, endpoints: [ours] });
-  return await Member.start(cluster, {
-    directory: new MemberDirectory(cluster, libc),
+  const { recoverIfRequested } = await import("../cluster/managed/recovery.ts");
+  const directory = new MemberDirectory(cluster, libc);
+  const member = await Member.start(cluster, {
+    directory,
     peers: new Peers(cluster),
     membership: new GrpcMembership({ ...options, endpoints: others }),
+    ownMembership: new GrpcMembership(options),
+    recover: () => recoverIfRequested(config, cluster, { directory, log }),
     async status() {
       const status = await own.status();
       return "hasLeader" in status ? status : undefined;
@@ -349,4 +364,11 @@ async function startMember(
     log,
     onBroken,
   });
+  // Nothing that this process knows about the cluster is valid after a recovery.
+  member.untilRecoveryRequested().then(async () => {
+    log.warn("etcd.recovery_requested", { finding: "Exiting, so that the next start recovers the cluster." });
+    await member.stop();
+    Deno.exit(EXIT_RESTART);
+  }).catch(onBroken);
+  return member;
 }

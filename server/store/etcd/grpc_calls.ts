@@ -71,9 +71,8 @@ export class GrpcCalls implements EtcdCalls {
       failure: otherwise.map(operationInit),
     };
     return this.#call(async (channel, options) => {
-      const since = this.#identity.revision;
       const { header, succeeded, responses } = await channel.call(KV.method.txn, request, options);
-      this.#identity.check(header, since);
+      this.#identity.check(header);
       return { succeeded, found: responses.map(foundBy), revision: Number(header?.revision ?? 0n) };
     }, timeoutMs);
   }
@@ -81,9 +80,8 @@ export class GrpcCalls implements EtcdCalls {
   list({ key, end, revision = 0, limit }: PageQuery): Promise<Page> {
     const range = { ...rangeInit({ key, end }), revision: BigInt(revision), limit: BigInt(limit) };
     return this.#callAnyMember(async (channel, options) => {
-      const since = this.#identity.revision;
       const { header, kvs, more } = await channel.call(KV.method.range, range, options);
-      this.#identity.check(header, since);
+      this.#identity.check(header);
       return { entries: kvs.map(entryOf), revision: Number(header?.revision ?? 0n), more };
     });
   }
@@ -147,6 +145,34 @@ export class GrpcCalls implements EtcdCalls {
     });
   }
 
+  /**
+   * Whether the member in use serves a linearizable read. For that, it must exchange messages with the
+   * leader, and have applied everything that is committed.
+   */
+  async isCurrent(key: string): Promise<boolean> {
+    const channel = this.#endpoints.current;
+    try {
+      await this.#endpoints.callAuthenticated((options) =>
+        channel.call(KV.method.range, rangeInit({ key }), options)
+      );
+      return true;
+    } catch (error) {
+      // A wrong password says nothing about the member, and is reported by the daemon that has it.
+      return toEtcdFault(error, channel.url).reason === "denied";
+    }
+  }
+
+  /** Asks the member in use, which must be the leader, to transfer the leadership to the member `id`. */
+  async moveLeader(id: string): Promise<void> {
+    const request = { targetID: BigInt(`0x${id}`) };
+    await this.#call((channel, options) => channel.call(Maintenance.method.moveLeader, request, options));
+  }
+
+  /** Sends the next calls to the first endpoint again. Calls in flight are unaffected. */
+  useFirstEndpoint(): void {
+    this.#endpoints.useFirst();
+  }
+
   /** Whether a user is configured but etcd had authentication disabled at the last login. */
   get isUserIgnored(): boolean {
     return this.#endpoints.isUserIgnored;
@@ -182,10 +208,12 @@ export interface ClusterMember {
   /** Empty until the member has started for the first time. */
   readonly name: string;
   readonly peerUrls: readonly string[];
+  /** A learner receives the log, but does not count toward the quorum. */
+  readonly isLearner: boolean;
 }
 
 /** The calls of {@link GrpcMembership}. */
-export type Membership = Pick<GrpcMembership, "list" | "add" | "remove">;
+export type Membership = Pick<GrpcMembership, "list" | "addLearner" | "promote" | "remove">;
 
 /**
  * Reads and changes cluster membership. Every call resolves, or rejects with an {@link EtcdFault}, within the
@@ -205,13 +233,21 @@ export class GrpcMembership implements Disposable {
     return (await call).members.map(memberOf);
   }
 
-  /** Adds a voting member; resolves to all members. */
-  async add(peerUrl: string): Promise<readonly ClusterMember[]> {
-    const request = { peerURLs: [peerUrl] };
+  /** Resolves to all members. */
+  async addLearner(peerUrl: string): Promise<readonly ClusterMember[]> {
+    const request = { peerURLs: [peerUrl], isLearner: true };
     const call = this.#endpoints.callCurrent((channel, options) =>
       channel.call(Cluster.method.memberAdd, request, options)
     );
     return (await call).members.map(memberOf);
+  }
+
+  /** Makes a learner a voting member. etcd refuses until the learner has caught up. */
+  async promote(id: string): Promise<void> {
+    const request = { ID: BigInt(`0x${id}`) };
+    await this.#endpoints.callCurrent((channel, options) =>
+      channel.call(Cluster.method.memberPromote, request, options)
+    );
   }
 
   async remove(id: string): Promise<void> {
@@ -226,8 +262,8 @@ export class GrpcMembership implements Disposable {
   }
 }
 
-function memberOf({ ID, name, peerURLs }: Member): ClusterMember {
-  return { id: ID.toString(16), name, peerUrls: peerURLs };
+function memberOf({ ID, name, peerURLs, isLearner }: Member): ClusterMember {
+  return { id: ID.toString(16), name, peerUrls: peerURLs, isLearner };
 }
 
 type Call<T> = (channel: GrpcChannel, options: CallOptions) => Promise<T>;
@@ -297,6 +333,10 @@ class Endpoints {
     failed.disconnect();
   }
 
+  useFirst(): void {
+    this.#index = 0;
+  }
+
   /** Logs in if a user is configured and there is no token yet. `force` discards the current token. */
   login(force = false): Promise<void> {
     const { user, callMs: timeoutMs } = this.#options;
@@ -332,14 +372,11 @@ class Endpoints {
 }
 
 /**
- * Detects that the cluster was restored from a snapshot or recreated at the same addresses. Such a cluster
- * has lost current locks, and would grant them again. The signs are a different
- * cluster id, or a linearizable response with a lower revision than before. A cluster that kept its id and
- * has already passed the old revision goes undetected.
+ * Detects endpoints that lead to another etcd cluster than before. That may be a restored one, or a second
+ * one that is still in use, so only an operator can decide. The election detects a rollback of the same
+ * cluster.
  */
 export class ClusterIdentity {
-  /** The newest known revision. */
-  revision = 0;
   readonly #onReplaced: (fault: EtcdFault) => void;
   #id: bigint | undefined;
   #fault: EtcdFault | undefined;
@@ -351,24 +388,16 @@ export class ClusterIdentity {
 
   /**
    * Checks a response header. Throws an EtcdFault if the cluster was replaced, and on every call after that.
-   * For a linearizable response, `since` is the latest revision known before the request was sent.
    */
-  check(header?: Pick<ResponseHeader, "clusterId" | "revision">, since = 0): void {
+  check(header?: Pick<ResponseHeader, "clusterId">): void {
     if (this.#fault) throw this.#fault;
     // A proxy may send no header.
     if (!header || header.clusterId === 0n) return;
-    const revision = Number(header.revision);
     const id = this.#id ??= header.clusterId;
-    let change: string | undefined;
-    if (header.clusterId !== id) {
-      change = `id changed from ${id.toString(16)} to ${header.clusterId.toString(16)}`;
-    } else if (revision < since) {
-      change = `revision went back from ${since} to ${revision}`;
-    }
-    this.revision = Math.max(this.revision, revision);
-    if (change === undefined) return;
-    const message = `the etcd cluster was replaced or restored from a snapshot: its ${change}. ` +
-      "It may lack locks that are still held. Restart the daemons once their holders have stopped";
+    if (header.clusterId === id) return;
+    const message = "the etcd cluster was replaced or restored from a snapshot: its id changed from " +
+      `${id.toString(16)} to ${header.clusterId.toString(16)}. It may lack locks that are still held. ` +
+      'Run "distrilock repair --rolled-back", and then restart the servers';
     this.#fault = new EtcdFault(message, { ambiguous: false, reason: "failed" });
     this.#onReplaced(this.#fault);
     throw this.#fault;
@@ -411,7 +440,9 @@ function toEtcdFault(error: unknown, endpoint: string): EtcdFault {
   const rawMessage = error instanceof Error ? error.message : String(error);
   const message = `${endpoint}: ${rawMessage}`;
   const reason = reasonOf(code, rawMessage);
-  return new EtcdFault(message, { ambiguous: !DEFINITE.has(code), reason, cause: error });
+  // Some versions of etcd give a learner's refusal a definite code, but the next member may well accept.
+  const ambiguous = !DEFINITE.has(code) || /not supported for learner/.test(rawMessage);
+  return new EtcdFault(message, { ambiguous, reason, cause: error });
 }
 
 function reasonOf(code: number, message: string): FaultReason {
