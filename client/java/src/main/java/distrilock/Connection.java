@@ -38,6 +38,9 @@ final class Connection implements AutoCloseable {
   private final BlockingQueue<String> frames = new LinkedBlockingQueue<>();
   private volatile Thread writer;
 
+  /** What arrived together with the response of {@link #exchange}, such as a grant or a loss. */
+  private List<Message> unread = List.of();
+
   Connection(Server server, Socket socket, Socket stream) throws IOException {
     this.server = server;
     this.socket = socket;
@@ -55,16 +58,23 @@ final class Connection implements AutoCloseable {
   Message exchange(String frame) throws IOException {
     output.write(frame.getBytes(StandardCharsets.US_ASCII));
     while (true) {
-      for (Message message : read()) {
-        if (!message.has("push")) {
-          return message;
+      List<Message> messages = read();
+      for (int i = 0; i < messages.size(); i++) {
+        if (!messages.get(i).has("push")) {
+          unread = messages.subList(i + 1, messages.size());
+          return messages.get(i);
         }
       }
     }
   }
 
-  /** Waits for more bytes, and returns the messages that they complete. */
+  /** Returns the unread messages, or waits for more bytes and returns those that they complete. */
   List<Message> read() throws IOException {
+    if (!unread.isEmpty()) {
+      List<Message> messages = unread;
+      unread = List.of();
+      return messages;
+    }
     int length = input.read(buffer);
     if (length < 0) {
       throw new EOFException("the server closed the connection");

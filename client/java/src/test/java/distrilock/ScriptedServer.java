@@ -11,7 +11,7 @@ import java.net.Socket;
 import java.nio.charset.StandardCharsets;
 import java.util.ArrayList;
 import java.util.List;
-import java.util.Map;
+import java.util.stream.Stream;
 
 /** A server whose responses a test writes, for the races that a real server rarely produces. */
 final class ScriptedServer implements AutoCloseable {
@@ -30,6 +30,11 @@ final class ScriptedServer implements AutoCloseable {
 
   /** Accepts a connection, and responds to its hello with these additional names and values. */
   Peer accept(Object... fields) throws IOException {
+    return acceptAndSend(List.of(), fields);
+  }
+
+  /** Like {@link #accept}, with further messages in the same packet as the response. */
+  Peer acceptAndSend(List<?> messages, Object... fields) throws IOException {
     Socket socket = listener.accept();
     socket.setSoTimeout(TIMEOUT_MS);
     sockets.add(socket);
@@ -37,7 +42,7 @@ final class ScriptedServer implements AutoCloseable {
     peer.hello = peer.expect("hello");
     var response = Json.object("id", peer.hello.number("id"), "session", "s", "grace", 30_000);
     response.putAll(Json.object(fields));
-    peer.send(response);
+    peer.send(Stream.concat(Stream.of(response), messages.stream()).toArray());
     return peer;
   }
 
@@ -92,9 +97,12 @@ final class ScriptedServer implements AutoCloseable {
       respond(request, "name", name, "token", 7, "ttl", 60_000, "expiresIn", 60_000, "version", 1);
     }
 
-    void send(Map<String, Object> message) throws IOException {
-      String line = Json.write(new StringBuilder(), message) + "\n";
-      socket.getOutputStream().write(line.getBytes(StandardCharsets.UTF_8));
+    void send(Object... messages) throws IOException {
+      var lines = new StringBuilder();
+      for (Object message : messages) {
+        Json.write(lines, message).append('\n');
+      }
+      socket.getOutputStream().write(lines.toString().getBytes(StandardCharsets.UTF_8));
     }
 
     void disconnect() throws IOException {

@@ -68,6 +68,26 @@ class SessionTest {
   }
 
   @Test
+  void aLossInTheSamePacketAsAResumeIsReported() throws Exception {
+    var loss = new CompletableFuture<LockLostException>();
+    lock.onLost(loss::complete);
+    peer.disconnect();
+    var push = Json.object("push", "lost", "lock", heldOnServer.get("lock"), "reason", "broken");
+    server.acceptAndSend(List.of(push), "locks", List.of(heldOnServer));
+    loss.get(5, TimeUnit.SECONDS);
+  }
+
+  @Test
+  void aGrantInTheSamePacketAsAResumeIsDelivered() throws Exception {
+    var waiter = client.acquireAsync(LockRequest.of("b"));
+    long id = peer.expect("acquire").number("id");
+    peer.disconnect();
+    var grant = Json.object("id", id, "name", "b", "token", 8);
+    server.acceptAndSend(List.of(grant), "locks", List.of(heldOnServer), "waiting", List.of(id));
+    assertEquals(8, waiter.get(5, TimeUnit.SECONDS).token());
+  }
+
+  @Test
   void aReleaseIsRepeatedWhileItsOutcomeIsUnknown() throws Exception {
     var released = lock.releaseAsync();
     peer.refuse(peer.expect("release"), "STORE_UNAVAILABLE");
