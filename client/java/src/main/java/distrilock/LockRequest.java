@@ -167,6 +167,12 @@ public final class LockRequest {
     return (Integer) options.getOrDefault("any", names.size());
   }
 
+  /** Returns a value that is equal for requests that lock the same names or slots. */
+  Object resources() {
+    Object slots = options.getOrDefault("slots", 0);
+    return List.of(names, neededNames(), slots, options.getOrDefault("take", 1));
+  }
+
   /** Returns the effective {@code ttl} or {@code maxHold}, or {@link Moment#FOREVER_MS}. */
   long lifetimeMs(String option) {
     return has(option) ? Math.max((Long) options.get(option), LIFETIME_MS_MIN) : Moment.FOREVER_MS;

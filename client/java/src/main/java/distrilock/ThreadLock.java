@@ -1,14 +1,13 @@
 package distrilock;
 
 import java.time.Duration;
-import java.util.List;
 import java.util.Map;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.locks.Condition;
 
 /** See {@link LockClient#asLock(LockRequest)}. Only a hold's own thread reads or changes it. */
 final class ThreadLock implements FencedLock {
-  record Owner(Object scope, Thread thread, List<String> names, Mode mode) {}
+  record Owner(Object scope, Thread thread, Object resources, Mode mode) {}
 
   record Hold(SessionLock lock, int count) {}
 
@@ -135,6 +134,6 @@ final class ThreadLock implements FencedLock {
   }
 
   private Owner owner(Mode mode) {
-    return new Owner(scope, Thread.currentThread(), request.names, mode);
+    return new Owner(scope, Thread.currentThread(), request.resources(), mode);
   }
 }

@@ -27,6 +27,19 @@ class ThreadLockTest extends ClientFixture {
   }
 
   @Test
+  void doesNotReenterAHoldThatCoversLessThanTheRequest() {
+    var both = LockRequest.of(name + "/a", name + "/b");
+    client.asLock(both.any(1)).lock();
+    assertFalse(client.asLock(both).tryLock());
+
+    client.asLock(request.slots(2)).lock();
+    assertFalse(client.asLock(request.slots(2).take(2)).tryLock());
+    assertThrows(InvalidRequestException.class, client.asLock(name)::tryLock);
+    assertTrue(client.asLock(request.slots(2)).tryLock());
+    assertEquals(1, holders(name).size());
+  }
+
+  @Test
   void anInterruptedThreadLocksAndUnlocksAndStaysInterrupted() {
     Lock lock = client.asLock(name);
     Thread.currentThread().interrupt();
