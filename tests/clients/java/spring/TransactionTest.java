@@ -3,11 +3,13 @@ package application;
 import static distrilock.Operator.*;
 import static org.junit.jupiter.api.Assertions.*;
 
+import distrilock.HeldLock;
 import distrilock.LockClient;
 import distrilock.LockLostException;
 import distrilock.spring.TransactionalLocks;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionException;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.AutoClose;
 import org.junit.jupiter.api.BeforeEach;
@@ -17,6 +19,8 @@ import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.transaction.IllegalTransactionStateException;
 import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 @Timeout(value = 30, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
 class TransactionTest {
@@ -90,6 +94,25 @@ class TransactionTest {
         };
     assertThrows(LockLostException.class, () -> counter.increment(name, loseTheLock));
     assertEquals(0, counter.total());
+  }
+
+  @Test
+  void refusesToLockAfterTheTransactionHasCompleted() {
+    var locks = context.getBean(TransactionalLocks.class);
+    var outcome = new CompletableFuture<HeldLock>();
+    // This is where Spring runs a @TransactionalEventListener.
+    var listener =
+        new TransactionSynchronization() {
+          @Override
+          public void afterCompletion(int status) {
+            outcome.completeAsync(() -> locks.lock(name), Runnable::run);
+          }
+        };
+    counter.increment(
+        name + "/other", () -> TransactionSynchronizationManager.registerSynchronization(listener));
+    assertTrue(isFree(name));
+    var failure = assertThrows(CompletionException.class, outcome::join);
+    assertInstanceOf(IllegalTransactionStateException.class, failure.getCause());
   }
 
   @Test

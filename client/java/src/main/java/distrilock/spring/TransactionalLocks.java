@@ -29,12 +29,15 @@ public class TransactionalLocks {
    * before you read the protected data, and do not release the lock yourself. If the lock is lost
    * before the commit, the transaction rolls back with {@link distrilock.LockLostException}.
    *
-   * @throws IllegalTransactionStateException if this thread has no transaction
+   * @throws IllegalTransactionStateException if this thread has no transaction in progress
    */
   public HeldLock lock(LockRequest request) {
-    if (!TransactionSynchronizationManager.isActualTransactionActive()) {
+    // A completed transaction still counts as active while its event listeners run, but it accepts
+    // no synchronization, so nothing would release the lock.
+    if (!TransactionSynchronizationManager.isActualTransactionActive()
+        || !TransactionSynchronizationManager.isSynchronizationActive()) {
       throw new IllegalTransactionStateException(
-          "Cannot lock " + request.names() + " until the commit: there is no transaction.");
+          "Cannot lock " + request.names() + " until the commit: no transaction is in progress.");
     }
     FencedLock lock = client.asLock(request);
     lock.lock();
