@@ -39,6 +39,17 @@ class AutoConfigurationTest {
   }
 
   @Test
+  void treatsAnEmptyPropertyAsUnset() throws Exception {
+    var builder =
+        Application.builder()
+            .properties("distrilock.servers=${UNSET:}", "distrilock.name=${UNSET:}")
+            .properties("distrilock.access-key=${UNSET:}", "distrilock.ca-file=${UNSET:}");
+    try (var context = builder.run()) {
+      assertEquals("UP", healthOf(context));
+    }
+  }
+
+  @Test
   void startsWhileTheServerIsDownAndReportsThat() throws Exception {
     try (var context = Application.builder().run("--distrilock.servers=distrilock://127.0.0.1:1")) {
       assertEquals("DOWN", healthOf(context));

@@ -19,14 +19,21 @@ record DistrilockProperties(
     Duration connectTimeout) {
   LockClient.Builder toBuilder(String applicationName) {
     LockClient.Builder builder = LockClient.builder();
-    Optional.ofNullable(servers).ifPresent(list -> builder.servers(list.toArray(String[]::new)));
-    Optional.ofNullable(accessKey).ifPresent(key -> builder.accessKey(() -> key));
-    Optional.ofNullable(caFile).map(Path::of).ifPresent(builder::caFile);
-    Optional.ofNullable(name != null ? name : applicationName).ifPresent(builder::name);
-    Optional.ofNullable(prefix).ifPresent(builder::prefix);
+    Optional.ofNullable(servers)
+        .filter(list -> !list.isEmpty())
+        .ifPresent(list -> builder.servers(list.toArray(String[]::new)));
+    ifSet(accessKey).ifPresent(key -> builder.accessKey(() -> key));
+    ifSet(caFile).map(Path::of).ifPresent(builder::caFile);
+    ifSet(name).or(() -> ifSet(applicationName)).ifPresent(builder::name);
+    ifSet(prefix).ifPresent(builder::prefix);
     Optional.ofNullable(grace).ifPresent(builder::grace);
     Optional.ofNullable(connectTimeout).ifPresent(builder::connectTimeout);
     return builder;
+  }
+
+  /** A placeholder such as <code>${KEY:}</code> leaves an empty string if its variable is unset. */
+  private static Optional<String> ifSet(String property) {
+    return Optional.ofNullable(property).filter(value -> !value.isEmpty());
   }
 
   /** Keeps the access key out of logs. */
