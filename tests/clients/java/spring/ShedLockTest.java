@@ -131,6 +131,15 @@ class ShedLockTest {
   }
 
   @Test
+  void aTaskThatFinishesAfterItsClientHasClosedReleasesItsLock() {
+    var client = LockClient.create();
+    var lock = lock(new DistrilockLockProvider(client), MINUTE, Duration.ZERO).orElseThrow();
+    client.close();
+    lock.unlock();
+    assertTrue(isFree(name));
+  }
+
+  @Test
   void reportsAnOutageWithShedLocksException() {
     try (var offline = LockClient.builder().servers("distrilock://127.0.0.1:1").build()) {
       var unreachable = new DistrilockLockProvider(offline);

@@ -30,9 +30,12 @@ final class LeaseCall {
     long timeoutMs = Math.max(pool.settings.connectTimeoutMs, Session.RESPONSE_TIMEOUT_MS);
     Moment start = Moment.now();
     for (int round = 0; ; round++) {
-      Session session = pool.monitor.get(() -> pool.session(pool.settings.graceMs));
+      // Work that finishes while the application shuts down must still be able to release its
+      // lease.
+      Session session =
+          pool.monitor.get(() -> pool.isClosed() ? null : pool.session(pool.settings.graceMs));
       try {
-        if (pool.monitor.get(session::isAttached)) {
+        if (session != null && pool.monitor.get(session::isAttached)) {
           sendInSession(session, timeoutMs - start.elapsedMs());
         } else {
           sendDirectly();

@@ -103,7 +103,7 @@ public interface LockClient extends AutoCloseable {
   }
 
   /**
-   * Returns a reentrant lock. This client's instances for the same names and mode are
+   * Returns a reentrant lock. This client's instances for the same names, slots and mode are
    * interchangeable. With a {@code maxWait}, {@code lock()} can throw {@link LockBusyException}.
    */
   FencedLock asLock(LockRequest request);
@@ -194,7 +194,8 @@ public interface LockClient extends AutoCloseable {
   void ping();
 
   /**
-   * Reports all locks as lost, and fails waiting and later requests. Leases are not affected.
+   * Reports all locks as lost, and fails waiting and later requests. A {@link Lease} is not
+   * affected, and can still be renewed and released.
    *
    * <p>A lock that another live thread has acquired is freed when that thread releases it. After 10
    * s, this logs a warning and leaves the lock to expire, as if the JVM had crashed. Other locks

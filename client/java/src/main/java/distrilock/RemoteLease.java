@@ -32,6 +32,9 @@ final class RemoteLease implements Lease {
 
   /** Sends {@code getLease} or {@code startAttempt}, with additional fields. */
   static Lease find(SessionPool pool, String op, LeaseId id, Map<String, Object> fields) {
+    if (pool.isClosed()) {
+      throw LockException.clientClosed();
+    }
     fields.putAll(selector(pool, id));
     LeaseCall call = new LeaseCall(pool, op, fields).execute();
     return new RemoteLease(pool, id.key(), call.response, call.sent);

@@ -33,11 +33,8 @@ final class SessionPool {
     dialer = new Dialer(settings);
   }
 
-  /** Returns the session for new requests, which may still be connecting. */
+  /** Returns the session for new requests, which may still be connecting. Requires an open pool. */
   Session session(long graceMs) {
-    if (isClosed()) {
-      throw LockException.clientClosed();
-    }
     Session session = current.get(graceMs);
     if (session == null || !session.admit()) {
       session = new Session(this, graceMs);

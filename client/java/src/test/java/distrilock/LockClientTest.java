@@ -103,6 +103,17 @@ class LockClientTest extends ClientFixture {
   }
 
   @Test
+  void aLeaseCanBeRenewedAndReleasedAfterItsClientHasClosed() throws Exception {
+    Lease lease = client.lease(request.ttl(MINUTE));
+    client.close();
+    lease.renew(Duration.ofHours(1));
+    assertTrue(lease.remaining().compareTo(MINUTE) > 0);
+    assertThrows(UnavailableException.class, () -> client.restoreLease(lease.id()));
+    lease.release();
+    assertTrue(isFree(name));
+  }
+
+  @Test
   void closingStopsTheClientsThreads() {
     client.acquireAsync(request.ttl(MINUTE)).join().onLost(error -> {});
     client.close();
