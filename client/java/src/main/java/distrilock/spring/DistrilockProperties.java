@@ -1,0 +1,44 @@
+package distrilock.spring;
+
+import distrilock.LockClient;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.List;
+import java.util.Optional;
+import org.springframework.boot.context.properties.ConfigurationProperties;
+
+/** The {@code distrilock.*} properties. {@link LockClient.Builder} has their defaults. */
+@ConfigurationProperties("distrilock")
+record DistrilockProperties(
+    List<String> servers,
+    String accessKey,
+    String caFile,
+    String name,
+    String prefix,
+    Duration grace,
+    Duration connectTimeout) {
+  LockClient.Builder toBuilder(String applicationName) {
+    LockClient.Builder builder = LockClient.builder();
+    Optional.ofNullable(servers)
+        .filter(list -> !list.isEmpty())
+        .ifPresent(list -> builder.servers(list.toArray(String[]::new)));
+    ifSet(accessKey).ifPresent(key -> builder.accessKey(() -> key));
+    ifSet(caFile).map(Path::of).ifPresent(builder::caFile);
+    ifSet(name).or(() -> ifSet(applicationName)).ifPresent(builder::name);
+    ifSet(prefix).ifPresent(builder::prefix);
+    Optional.ofNullable(grace).ifPresent(builder::grace);
+    Optional.ofNullable(connectTimeout).ifPresent(builder::connectTimeout);
+    return builder;
+  }
+
+  /** A placeholder such as <code>${KEY:}</code> leaves an empty string if its variable is unset. */
+  private static Optional<String> ifSet(String property) {
+    return Optional.ofNullable(property).filter(value -> !value.isEmpty());
+  }
+
+  /** Keeps the access key out of logs. */
+  @Override
+  public String toString() {
+    return "DistrilockProperties" + servers;
+  }
+}
