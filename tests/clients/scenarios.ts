@@ -668,6 +668,16 @@ scenario("runs a job once per period", { needs: "jobs" }, async (stage) => {
   ok(await rival.tryAcquire("job"));
 });
 
+scenario("declares a job's wait as such", { needs: "jobs" }, async (stage) => {
+  const { driver, rival } = await stage.start();
+  const blocker = await rival.acquire("job");
+  const run = driver.send("once", YEARLY_JOB);
+  await untilWaiting(rival, "job", 1);
+  equal((await rival.who("job")).waiting[0]?.kind, "job");
+  await blocker.release();
+  await run.succeeds();
+});
+
 scenario(
   "records a failed job and repeats it, and rejects a bad schedule",
   { needs: "jobs" },
@@ -692,7 +702,8 @@ scenario(
     const { token } = await first.event("elected");
     const second = driver.send("lead", { ...ELECTION, value: "second" });
     await untilWaiting(rival, "leader", 1);
-    equal((await rival.who("leader")).held[0]?.reason, "first");
+    const { held: [leader], waiting: [standby] } = await rival.who("leader");
+    deepEqual([leader?.reason, leader?.kind, standby?.kind], ["first", "leader", "leader"]);
     driver.cancel(first);
     await first.response();
     ok((await second.event("elected")).token > token);
