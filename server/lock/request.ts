@@ -245,17 +245,20 @@ export class SessionLocks {
   readonly subject: string;
   readonly account: string;
   readonly isConnectionless: boolean;
+  /** A proxy's grace period covers a failover. Its client has none. */
+  readonly isProxied: boolean;
 
   constructor(
     readonly id: SessionId,
     readonly client: ClientProfile | undefined,
-    { graceMs = 0, subject = "", account = "", isConnectionless = false }: Partial<SessionParams> = {},
+    { graceMs = 0, subject = "", account = "", isConnectionless = false, proxy }: Partial<SessionParams> = {},
     /** Counts {@link names} for all sessions. */
     readonly used?: Quotas,
     /** Counts the {@link metadataBytes} of all sessions. */
     readonly usedBytes?: Quotas,
   ) {
     this.isKept = isKeptSession(id);
+    this.isProxied = proxy !== undefined;
     this.publicId = publicSessionId(id);
     this.graceMs = graceMs;
     this.subject = subject;

@@ -581,7 +581,8 @@ export class LockTable {
     const { request: lock } = entry;
     this.#end(lock, REVOKED);
     this.#responder.lost(entry, "store");
-    const atLeastMs = Math.ceil(Math.max(lock.session.graceMs, minimumHoldEndMs(lock) - now));
+    const graceMs = lock.session.isProxied ? 0 : lock.session.graceMs;
+    const atLeastMs = Math.ceil(Math.max(graceMs, minimumHoldEndMs(lock) - now));
     lock.command = { ...lock.command, atLeastMs, atLeastFromMs: Math.ceil(now - lock.sinceMs) };
     if (atLeastMs > 0) this.#keep(lock, now);
     for (const { resource } of lock.entries) this.#reevaluate(resource, now);
