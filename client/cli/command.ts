@@ -10,7 +10,7 @@ import { parseArgs } from "node:util";
 import type { ErrorCode } from "../protocol/codes.ts";
 import { MS_BY_UNIT, parseDuration } from "../protocol/duration.ts";
 import { WAIT_MS_MAX } from "../protocol/limits.ts";
-import { lockNameFault, lockPrefixFault } from "../protocol/names.ts";
+import { lockNameFault, namePatternFault } from "../protocol/names.ts";
 
 export interface OptionSpec {
   /** The long name, without dashes. */
@@ -37,8 +37,8 @@ export interface OptionSpec {
 export interface ArgsSpec {
   readonly name: string;
   /**
-   * Positional arguments in usage syntax: `[PREFIX]` is optional, `NAME…` repeats, `a|b` is a choice, and `--
-   * CMD` is a command to run. NAME and PREFIX are validated as a lock name and a name prefix.
+   * Positional arguments in usage syntax: `[PATTERN]` is optional, `NAME…` repeats, `a|b` is a choice, and `--
+   * CMD` is a command to run. NAME and PATTERN are validated as a lock name and a name pattern.
    */
   readonly operands: string;
   /** Excludes the help flags, which {@link optionsOf} adds. */
@@ -82,7 +82,7 @@ export function optionsOf({ options }: ArgsSpec): readonly OptionSpec[] {
 /** The CLI's own exit codes, as opposed to those passed through from a child process. */
 export const EXIT_CODES = {
   ok: 0,
-  /** The requested value or job does not exist, `--check` found a problem, or `once` cannot run its job. */
+  /** The value or job does not exist, `--check` found a problem, or `once` or `break` could do nothing. */
   nothing: 1,
   /** The command line is invalid. */
   usage: 64,
@@ -198,7 +198,7 @@ export class ParsedArgs {
     if (ms !== undefined) return ms;
     const days = Math.floor(msMax / MS_BY_UNIT.d);
     throw new UsageError(
-      `Invalid --${option} ${text}: expected a duration such as 30, 500ms, 30s, 5m, 2h or 1d, up to ${days} days.`,
+      `Invalid --${option} ${text}: expected a duration such as 30, 500ms, 30s, 1h30m or 1d, up to ${days} days.`,
     );
   }
 
@@ -222,7 +222,7 @@ function commandSeparatorIndex({ operands }: ArgsSpec, args: readonly string[]):
   // For TEXT and PATH operands, which may start with a dash, `--` only marks the end of the options.
   if (/TEXT|PATH/.test(operands)) return -1;
   const first = args.indexOf("--");
-  if (first < 0 || !args[first + 1]?.startsWith("-") || !/NAME|PREFIX/.test(operands)) return first;
+  if (first < 0 || !args[first + 1]?.startsWith("-") || !/NAME|PATTERN/.test(operands)) return first;
   // The same goes for a name that starts with a dash, as in `who -- -42` and `lock -- -42 -- CMD`.
   const second = args.indexOf("--", first + 2);
   return second < 0 && operands.includes("-- CMD") ? first : second;
@@ -279,7 +279,7 @@ function checkOperands(spec: ArgsSpec, { operands, tail }: ParsedArgs): void {
 function operandFault(kind: string, operand: string): string | undefined {
   if (kind.includes("|") && !kind.split("|").includes(operand)) return `expected ${kind}`;
   if (kind.includes("NAME")) return lockNameFault(operand);
-  if (kind.includes("PREFIX")) return lockPrefixFault(operand);
+  if (kind.includes("PATTERN")) return namePatternFault(operand);
   return undefined;
 }
 

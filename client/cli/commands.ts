@@ -5,6 +5,7 @@
  * @module
  */
 import { VALUE_BYTES_MAX } from "../protocol/limits.ts";
+import { breakLocks } from "./break.ts";
 import type { Command, OptionSpec } from "./command.ts";
 import { acquire, release, renew } from "./acquire.ts";
 import { backup, restore, resumeGrants } from "./backup.ts";
@@ -13,7 +14,7 @@ import { jobs } from "./jobs.ts";
 import { lead, lock } from "./lock.ts";
 import { once } from "./once.ts";
 import { OUTPUT_OPTION } from "./output.ts";
-import { breakLock, drain, explain, kick, ls, sessions, value, verify, watch, who } from "./requests.ts";
+import { drain, explain, kick, ls, sessions, value, verify, watch, who } from "./requests.ts";
 import { status } from "./status.ts";
 
 /** Connection options shared by all commands that contact a daemon. */
@@ -27,9 +28,9 @@ export const SERVER_OPTIONS: readonly OptionSpec[] = [
   },
   {
     name: "server",
-    value: "URL,…",
+    value: "ADDRESS,…",
     help:
-      "Servers to try, in order: distrilock://host:port, distrilocks://, ws:// or wss:// (default $DISTRILOCK_SERVER, or distrilock://127.0.0.1:13123)",
+      "Servers to try, in order: host, host:port, or a URL with distrilocks:// (TLS), ws:// or wss:// (default $DISTRILOCK_SERVER, or 127.0.0.1:13123)",
   },
   {
     name: "access-key-file",
@@ -52,6 +53,9 @@ export const SERVER_OPTIONS: readonly OptionSpec[] = [
   },
 ];
 
+const PATTERN_HELP =
+  "In a PATTERN, * matches any text, a backslash makes the next character literal, and a trailing / selects everything below it. Any other PATTERN is an exact name.";
+
 const QUERY_OPTIONS = [OUTPUT_OPTION, ...SERVER_OPTIONS];
 
 /** Returns `--no-wait` and `--wait`. `defaultWait` describes how long the command waits without them. */
@@ -63,7 +67,7 @@ function waitOptions(defaultWait = "unlimited"): readonly OptionSpec[] {
       short: "w",
       value: "TIME",
       help:
-        `Maximum time to wait for the lock, in seconds or with a unit: 500ms, 30s, 5m, 2h (default ${defaultWait})`,
+        `Maximum time to wait for the lock, in seconds or with a unit: 500ms, 30s, 1h30m (default ${defaultWait})`,
     },
   ];
 }
@@ -298,15 +302,17 @@ CMD receives DISTRILOCK_DUE (the start of the period, in ISO 8601), DISTRILOCK_A
   {
     name: "jobs",
     group: "jobs",
-    operands: "[NAME]",
+    operands: "[PATTERN]",
     summary: "Show the status and recent runs of scheduled jobs",
     description:
-      'Lists the jobs that "once" has run as ok, running, failed, overdue, paused or postdated. With NAME, also shows the last ten runs and the cause of the latest failure, or exits with 1 if there is no such job.',
+      `Lists the jobs that "once" has run as ok, running, failed, overdue, paused or postdated. With an exact name, also shows the last ten runs and the cause of the latest failure, or exits with 1 if there is no such job. --pause, --resume and --remove take one literal name.
+
+${PATTERN_HELP}`,
     options: [
       { name: "check", help: "Show only the jobs that need attention, and exit with 1 if there are any" },
-      { name: "pause", help: "Skip the job NAME on every host, without alerts" },
-      { name: "resume", help: "End the pause of the job NAME" },
-      { name: "remove", help: "Delete the record of the retired job NAME" },
+      { name: "pause", help: "Skip the job on every host, without alerts" },
+      { name: "resume", help: "End the pause of the job" },
+      { name: "remove", help: "Delete the record of the retired job" },
       ...QUERY_OPTIONS,
     ],
     examples: [
@@ -431,10 +437,11 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
   {
     name: "ls",
     group: "inspection",
-    operands: "[PREFIX]",
+    operands: "[PATTERN]",
     summary: "List locks that have holders or waiters",
-    description:
-      "Lists the server's locks with their holders and waiters, optionally filtered by name prefix.",
+    description: `Lists the server's locks with their holders and waiters.
+
+${PATTERN_HELP}`,
     options: QUERY_OPTIONS,
     examples: [
       ["distrilock ls invoice/", "List locks under invoice/"],
@@ -470,12 +477,14 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
   {
     name: "history",
     group: "inspection",
-    operands: "[NAME]",
+    operands: "[PATTERN]",
     summary: "Show who held and waited for locks, and how that ended",
     description:
-      `Lists holds and waits by the time of their request, with the server's restarts in between. A * in NAME matches any text. BEHIND is the client that was in the way when the request arrived. A message on standard error says if entries may be missing.
+      `Lists holds and waits by the time of their request, with the server's restarts in between. BEHIND is the client that was in the way when the request arrived. A message on standard error says if entries may be missing.
 
-A TIME is a duration before now (2h), a local time (03:00 or "2027-01-31 03:00:15") or an ISO 8601 timestamp. With -o wide, times have milliseconds.`,
+A TIME is a duration before now (2h), a local time (03:00 or "2027-01-31 03:00:15") or an ISO 8601 timestamp. With -o wide, times have milliseconds.
+
+${PATTERN_HELP}`,
     options: [
       { name: "since", value: "TIME", help: "Start of the time range" },
       { name: "until", value: "TIME", help: "End of the time range" },
@@ -496,10 +505,12 @@ A TIME is a duration before now (2h), a local time (03:00 or "2027-01-31 03:00:1
   {
     name: "top",
     group: "inspection",
-    operands: "[NAME]",
+    operands: "[PATTERN]",
     summary: "Rank locks by the time spent waiting for them",
     description:
-      'Shows the most contended locks in the history. Names such as order/123 are grouped as order/*. Pass a group as NAME to rank its members. Times are written as for "history".',
+      `Shows the most contended locks in the history. Names such as order/123 are grouped as order/*. Pass a group as PATTERN to rank its members. Times are written as for "history".
+
+${PATTERN_HELP}`,
     options: [
       { name: "since", value: "TIME", help: "Start of the time range (default: 24 hours before its end)" },
       { name: "until", value: "TIME", help: "End of the time range" },
@@ -515,10 +526,12 @@ A TIME is a duration before now (2h), a local time (03:00 or "2027-01-31 03:00:1
   {
     name: "watch",
     group: "inspection",
-    operands: "[PREFIX]",
+    operands: "[PATTERN]",
     summary: "Stream lock events",
     description:
-      "Prints events for locks that start with PREFIX until interrupted: waiting, granted, converted, released, lost, broken and gave-up. A resync event means that the reader fell behind and events were dropped; run ls for the current state. For JSON output, use -o jsonl.",
+      `Prints events for locks that match PATTERN until interrupted: waiting, granted, converted, released, lost, broken and gave-up. A resync event means that the reader fell behind and events were dropped; run ls for the current state. For JSON output, use -o jsonl.
+
+${PATTERN_HELP}`,
     options: QUERY_OPTIONS,
     examples: [
       ["distrilock watch invoice/", "Watch locks under invoice/"],
@@ -589,13 +602,27 @@ The lock can be lost right after the check. For full protection, have the resour
   {
     name: "break",
     group: "unblocking",
-    operands: "NAME --token N --reason TEXT",
-    summary: "Force-release another client's lock",
+    operands: "PATTERN --reason TEXT",
+    summary: "Force-release other clients' locks",
     description:
-      'Force-releases the lock on NAME that has this fencing token and notifies its holder. Use it when a holder is dead or stuck. Get the token from "distrilock who". If the lock has changed hands since, nothing is released and the exit code is 76. With -o json, prints the former holder.',
-    options: [TOKEN_OPTION, SLOT_OPTION, AUDIT_REASON_OPTION, ...QUERY_OPTIONS],
-    examples: [["distrilock break deploy --token 1805 --reason 'app3 crashed'", "Free a dead host's lock"]],
-    run: breakLock,
+      `Force-releases locks and notifies their holders. Use it when a holder is dead or stuck. Shows the held locks that match, asks for confirmation, and breaks each by its fencing token, so a lock that has changed hands since is left alone. Exits with 1 if nothing matches or you decline. With -o json, prints the former holders.
+
+With --token, takes one literal name and does not ask. If that lock has changed hands, the exit code is 76.
+
+${PATTERN_HELP}`,
+    options: [
+      { name: "yes", short: "y", help: "Do not ask for confirmation; required without a terminal" },
+      { name: "dry-run", help: "Only show the locks that would be released" },
+      TOKEN_OPTION,
+      SLOT_OPTION,
+      AUDIT_REASON_OPTION,
+      ...QUERY_OPTIONS,
+    ],
+    examples: [
+      ["distrilock break export/ --reason 'leaked by a bug'", "Free all locks under export/"],
+      ["distrilock break deploy --token 1805 --reason 'app3 crashed'", "Free a dead host's lock"],
+    ],
+    run: breakLocks,
   },
   {
     name: "kick",

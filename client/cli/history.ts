@@ -9,6 +9,7 @@ import { durationMs, MS_BY_UNIT } from "../protocol/duration.ts";
 import { HISTORY_OUTCOMES } from "../protocol/history.ts";
 import { LIST_NAMES_MAX } from "../protocol/limits.ts";
 import type { HistoryCoverage, HistoryEntry, HistoryPage, NameRanking } from "../protocol/messages.ts";
+import { escapeName, NamePattern } from "../protocol/pattern.js";
 import { clientText } from "../protocol/text.ts";
 import { type ParsedArgs, UsageError } from "./command.ts";
 import { age, printMessage, printResult, table, type TableOptions } from "./output.ts";
@@ -44,11 +45,13 @@ export async function history(args: ParsedArgs): Promise<void> {
   await withClient(args, async (client) => {
     const page = await client.history({ name, ...filters, ...readRange(args, serverTime(client)), limit });
     const result = args.text("output") === "jsonl" ? page.entries : page;
-    await printResult(args, result, (options) => historyTable(page, name, options), serverTime(client));
-    if (page.entries.length === 0) {
-      const hint = name === undefined || name.includes("*") ? "" : ` For a prefix, use '${name}*'.`;
-      printMessage(`No holds or waits match.${hint}`);
-    }
+    await printResult(
+      args,
+      result,
+      (options) => historyTable(page, new NamePattern(name ?? "*").exactName, options),
+      serverTime(client),
+    );
+    if (page.entries.length === 0) printMessage(`No holds or waits match.${patternHint(name)}`);
     if (filters.token !== undefined) printTokenHint(page.entries);
     if (page.more) {
       printMessage(
@@ -69,16 +72,28 @@ export async function top(args: ParsedArgs): Promise<void> {
     const page = await client.top({ name, since, until, limit });
     const result = args.text("output") === "jsonl" ? page.names : page;
     await printResult(args, result, (options) => topTable(page.names, options));
-    if (page.names.length === 0) printMessage(`No locks were requested since ${timeText(since, nowMs)}.`);
+    if (page.names.length === 0) {
+      const locks = name === undefined ? "locks" : "matching locks";
+      printMessage(`No ${locks} were requested since ${timeText(since, nowMs)}.${patternHint(name)}`);
+    }
     if (page.more) printMessage(`Showing the first ${page.names.length} names. For more, use --limit.`);
     printGaps(page, nowMs);
   });
 }
 
+/** Returns a sentence for users who may have expected an exact name to select a prefix. */
+export function patternHint(pattern: string = "*"): string {
+  return new NamePattern(pattern).exactName === undefined ? "" : ` For a prefix, use '${pattern}*'.`;
+}
+
 /** Finds the last recorded holder of a free name. Resolves to undefined if the server keeps no history. */
 export async function lastHolder(client: Client, name: string): Promise<HistoryEntry | undefined> {
   try {
-    const { entries, gaps } = await client.history({ name, granted: true, limit: HISTORY_LIMIT });
+    const { entries, gaps } = await client.history({
+      name: escapeName(name),
+      granted: true,
+      limit: HISTORY_LIMIT,
+    });
     const last = entries.filter((entry) => entry.name === name).sort((a, b) =>
       (a.ended ?? 0) - (b.ended ?? 0)
     ).at(-1);
@@ -234,7 +249,7 @@ function topTable(names: readonly NameRanking[], options: TableOptions): string 
 function printTokenHint([first, ...others]: readonly HistoryEntry[]): void {
   if (others.some(({ name }) => name !== first?.name)) {
     printMessage(
-      "Each name has its own tokens, so several locks can have the same one. Pass NAME to choose.",
+      "Each name has its own tokens, so several locks can have the same one. Pass a name to choose.",
     );
   } else if (first?.ended !== undefined) {
     printMessage(`To see who came next, replace --token by --since ${new Date(first.ended).toISOString()}.`);

@@ -5,6 +5,7 @@
  */
 import { errorSummary, outcomeText, scheduleText } from "../protocol/job_text.ts";
 import type { Job } from "../protocol/messages.ts";
+import { NamePattern } from "../protocol/pattern.js";
 import { EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
 import { age, printMessage, printResult, table, type TableOptions } from "./output.ts";
 import { withClient } from "./session.ts";
@@ -25,9 +26,7 @@ export async function jobs(args: ParsedArgs): Promise<number> {
     return isFound ? EXIT_CODES.ok : notFound(name);
   }
   return await withClient(args, async (client) => {
-    const found = (await client.jobs({ prefix: name })).filter((job) =>
-      name === undefined || job.name === name
-    );
+    const found = await client.jobs({ name });
     const [first] = found;
     if (name !== undefined && !first) return notFound(name);
     if (args.has("check")) {
@@ -38,7 +37,7 @@ export async function jobs(args: ParsedArgs): Promise<number> {
     if (!first) {
       printMessage('No jobs are visible to you. A job appears when "distrilock once" first runs it.');
     }
-    const job = name === undefined ? undefined : first;
+    const job = new NamePattern(name ?? "*").exactName === undefined ? undefined : first;
     const format = (options: TableOptions) => job ? jobReport(job, options) : jobTable(found, options);
     await printResult(args, job ?? found, format, client.now());
     return EXIT_CODES.ok;

@@ -4,14 +4,15 @@
  *
  * @module
  */
-import type { BreakOptions, Client } from "../typescript/client.ts";
+import type { Client } from "../typescript/client.ts";
 import { ConnectionError, LockError } from "../typescript/errors.ts";
 import { SLOTS_MAX, VALUE_BYTES_MAX } from "../protocol/limits.ts";
 import type { NameReport, Party, SessionState, ValueBlock } from "../protocol/messages.ts";
+import { NamePattern } from "../protocol/pattern.js";
 import { clientText, textFault } from "../protocol/text.ts";
 import type { WatchedEvent } from "../typescript/watch.ts";
 import { EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
-import { lastHolder, lastHolderText } from "./history.ts";
+import { lastHolder, lastHolderText, patternHint } from "./history.ts";
 import { readWait } from "./lock_options.ts";
 import { checkNesting } from "./nesting.ts";
 import {
@@ -31,10 +32,13 @@ import { readServers, withClient, withClientOf } from "./session.ts";
 
 /** Lists locks that have holders or waiters. */
 export async function ls(args: ParsedArgs): Promise<void> {
-  const [prefix = ""] = args.operands;
+  const [name] = args.operands;
   await withClient(args, async (client) => {
-    const states = await collect(client.list({ prefix }));
-    if (states.length === 0) printMessage("No active locks are visible to you.");
+    const states = await collect(client.list({ name }));
+    if (states.length === 0) {
+      const problem = name === undefined ? "are visible to you" : `match "${name}"`;
+      printMessage(`No active locks ${problem}.${patternHint(name)}`);
+    }
     await printResult(args, states, (tableOptions) => partyTable(states, tableOptions), client.now());
   });
 }
@@ -108,17 +112,21 @@ async function collect<T>(items: AsyncIterable<T>): Promise<T[]> {
 
 /** Prints lock events until the client closes or stdout is closed. */
 export async function watch(args: ParsedArgs): Promise<void> {
-  const [prefix = ""] = args.operands;
+  const [text = "*"] = args.operands;
+  const pattern = new NamePattern(text);
   const form = args.text("output");
   if (form === "json") throw new UsageError("Cannot stream events with --output json. Use --output jsonl.");
   // Without a SIGUSR1 listener, Node would open a debugger port that any local user can connect to.
   process.on("SIGUSR1", () => {});
   await withClientOf(readServers(args), { reconnect: true, queryOnly: true }, async (client) => {
-    const events = client.watch(prefix);
+    const events = client.watch(pattern.prefix);
     await events.ready;
     if (form !== "jsonl") await printData(eventRow(["TIME", "EVENT", "NAME", "MODE", "CLIENT"]));
-    printMessage(`Watching ${prefix === "" ? "all locks" : `locks that start with "${prefix}"`}.`);
+    printMessage(
+      `Watching ${text === "*" ? "all locks" : `locks that match "${text}"`}.${patternHint(text)}`,
+    );
     for await (const event of events) {
+      if (event.event !== "resync" && !pattern.matches(event.name)) continue;
       const time = new Date();
       if (!await printData(form === "jsonl" ? jsonLine(event, time) : tableLine(event, time))) break;
     }
@@ -255,39 +263,16 @@ function readKnownLocks(
   return names.map((name, index) => ({ name, token: tokens[index]!, session }));
 }
 
-/** Breaks the locks of another client. */
-export async function breakLock(args: ParsedArgs): Promise<void> {
-  const { name, ...options } = readBreak(args);
-  const broken = await withClient(args, (client) => client.break(name, options));
-  for (const { mode, client, session, since } of broken) {
-    const at = new Date(since).toISOString();
-    printMessage(`Broke lock "${name}" (${mode}), held by ${clientText(client, session)} since ${at}.`);
-  }
-  await printResult(args, broken);
-}
-
-/**
- * Parses the arguments of `distrilock break`.
- *
- * @throws {UsageError} if an option is missing or invalid.
- */
-export function readBreak(args: ParsedArgs): BreakOptions & { name: string } {
-  const [name = ""] = args.operands;
-  const token = args.integer("token");
-  if (token === undefined) {
-    throw new UsageError(`Missing --token N. Run "distrilock who ${name}" to find the token.`);
-  }
-  return { name, token, slot: readSlot(args), reason: readReason(args) };
-}
-
-function readSlot(args: ParsedArgs): number | undefined {
+/** Parses `--slot`. */
+export function readSlot(args: ParsedArgs): number | undefined {
   const text = args.text("slot");
   if (text === undefined) return undefined;
   if (/^\d+$/.test(text) && Number(text) < SLOTS_MAX) return Number(text);
   throw new UsageError(`Invalid --slot ${text}: expected an integer from 0 to ${SLOTS_MAX - 1}.`);
 }
 
-function readReason(args: ParsedArgs): string {
+/** Parses `--reason`, which is required. */
+export function readReason(args: ParsedArgs): string {
   const reason = args.text("reason");
   if (!reason) throw new UsageError("Missing --reason TEXT, which is required for the audit log.");
   const fault = textFault(reason);

@@ -190,7 +190,7 @@ export function readServers(args: ParsedArgs): Servers {
 
 function readAddresses(text: string): readonly URL[] {
   try {
-    return text.split(",").map((address) => parseAddress(address.trim()));
+    return text.split(",").map(parseAddress);
   } catch (error) {
     if (error instanceof TypeError) throw new UsageError(error.message, { cause: error });
     throw error;

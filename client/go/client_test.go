@@ -335,7 +335,7 @@ func TestEveryLockContextEncloses(t *testing.T) {
 
 func TestNewRejectsBadSettings(t *testing.T) {
 	configs := []Config{{Grace: time.Millisecond}, {ConnectTimeout: -1}}
-	for _, address := range []string{"", "host:1", "ws://host", "distrilock://host:0", "distrilock://host/x"} {
+	for _, address := range []string{"", "fe80::1", "host:0", "ws://host", "distrilock://host:0", "distrilock://host/x"} {
 		configs = append(configs, Config{Servers: []string{address}})
 	}
 	for _, config := range configs {
@@ -399,4 +399,12 @@ func TestExclusionThroughCancellationsAndDisconnects(t *testing.T) {
 	wg.Wait()
 	_, err := c.TryAcquire(ctx, "a")
 	wantErr(t, err, nil)
+}
+
+func TestAddressesNeedNoScheme(t *testing.T) {
+	for address, want := range map[string]string{"host": "host:13123", " host:1": "host:1", "[::1]": "[::1]:13123"} {
+		if srv, err := parseServer(address); err != nil || srv.tls || srv.address() != want {
+			t.Errorf("parseServer(%q) = %v, %v; want %s without TLS", address, srv, err, want)
+		}
+	}
 }

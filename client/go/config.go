@@ -141,12 +141,20 @@ func (s server) address() string { return net.JoinHostPort(s.host, s.port) }
 
 func parseServer(address string) (server, error) {
 	invalid := newError(codeBadRequest,
-		"invalid server address %q: expected distrilock://host[:port] or distrilocks://host[:port]", address)
-	u, err := url.Parse(strings.TrimSuffix(strings.TrimSpace(address), "/"))
+		"invalid server address %q: expected host[:port], distrilock://host[:port] or distrilocks://host[:port]", address)
+	address = strings.TrimSpace(address)
+	if !strings.Contains(address, "://") {
+		address = "distrilock://" + address
+	}
+	u, err := url.Parse(strings.TrimSuffix(address, "/"))
 	if err != nil || (u.Scheme != "distrilock" && u.Scheme != "distrilocks") {
 		return server{}, invalid
 	}
 	if u.Hostname() == "" || u.User != nil || u.Path != "" || u.RawQuery != "" || u.Fragment != "" {
+		return server{}, invalid
+	}
+	// Without brackets, the end of an IPv6 address would be read as a port.
+	if strings.Contains(u.Hostname(), ":") && !strings.HasPrefix(u.Host, "[") {
 		return server{}, invalid
 	}
 	port := cmp.Or(u.Port(), defaultPort)

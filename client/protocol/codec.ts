@@ -44,7 +44,7 @@ import type {
   Values,
 } from "./messages.ts";
 import { MODES, parseMode } from "./modes.ts";
-import { lockNameFault, lockPrefixFault } from "./names.ts";
+import { lockNameFault, lockPrefixFault, namePatternFault } from "./names.ts";
 import { type FieldSchema, OPERATIONS, type OperationSchema, PUSHES, RECORDS } from "./operations.ts";
 import { isAccessKeyText, textFault } from "./text.ts";
 import { PROTOCOL_VERSION } from "./version.ts";
@@ -324,6 +324,11 @@ const VALIDATORS = {
     const fault = typeof value === "string" ? lockPrefixFault(value) : "it is not a string";
     if (fault === undefined) return value as string;
     throw new FieldFault(field, `${formatValue(value)} is not a valid name prefix: ${fault}`);
+  },
+  pattern(value, field) {
+    const fault = typeof value === "string" ? namePatternFault(value) : "it is not a string";
+    if (fault === undefined) return value as string;
+    throw new FieldFault(field, `${formatValue(value)} is not a valid name pattern: ${fault}`);
   },
   limit: integer(1, LIST_NAMES_MAX),
   slots: integer(1, SLOTS_MAX),

@@ -1,36 +1,36 @@
 /**
- * Parses human-readable durations such as `30s` or `1.5h`.
+ * Parses human-readable durations such as `30s`, `1.5h` or `1h30m`.
  *
  * @module
  */
 import { WAIT_MS_MAX } from "./limits.ts";
 
-const DURATION = /^(\d+(?:\.\d+)?)(ms|s|m|h|d)?$/;
+const PART = /(\d+(?:\.\d+)?)(ms|s|m|h|d)/g;
+
+/** Matches a duration with units: one or more parts, which are added up. */
+export const DURATION_SYNTAX: RegExp = new RegExp(`^(?:${PART.source})+$`);
 
 /** The units of a duration, in milliseconds. */
 export const MS_BY_UNIT = { ms: 1, s: 1_000, m: 60_000, h: 3_600_000, d: 86_400_000 } as const;
 
 /**
- * Parses a duration into milliseconds. The unit is `ms`, `s` (the default), `m`, `h` or `d`. Returns
- * undefined if the string is invalid or the duration exceeds `msMax`.
+ * Parses a duration into milliseconds. The units are `ms`, `s`, `m`, `h` and `d`, and a bare number is in
+ * seconds. Returns undefined if the string is invalid or the duration exceeds `msMax`.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
  *
  * equal(parseDuration("30"), 30_000);
- * equal(parseDuration("1.5m"), 90_000);
+ * equal(parseDuration("1m30s"), 90_000);
  * equal(parseDuration("soon"), undefined);
  * ```
  */
 export function parseDuration(text: string, msMax: number = WAIT_MS_MAX): number | undefined {
-  const match = DURATION.exec(text);
-  if (match === null) return undefined;
-  const unit = (match[2] ?? "s") as keyof typeof MS_BY_UNIT;
-  const ms = Math.round(Number(match[1]) * MS_BY_UNIT[unit]);
-  return ms <= msMax ? ms : undefined;
+  const ms = durationMs(/^[\d.]+$/.test(text) ? `${text}s` : text);
+  return ms !== undefined && ms <= msMax ? ms : undefined;
 }
 
-/** A number of milliseconds, or a string with a unit: `"500ms"`, `"30s"`, `"5m"`, `"1.5h"` or `"7d"`. */
+/** A number of milliseconds, or a string with a unit: `"500ms"`, `"30s"`, `"5m"`, `"1h30m"` or `"7d"`. */
 export type Duration = number | string;
 
 /** The request fields that hold durations. */
@@ -47,7 +47,12 @@ export type InMs<T> = {
  */
 export function durationMs(duration: Duration): number | undefined {
   if (typeof duration !== "string") return duration;
-  return /\d$/.test(duration) ? undefined : parseDuration(duration, Infinity);
+  if (!DURATION_SYNTAX.test(duration)) return undefined;
+  let ms = 0;
+  for (const [, count, unit] of duration.matchAll(PART)) {
+    ms += Number(count) * MS_BY_UNIT[unit as keyof typeof MS_BY_UNIT];
+  }
+  return Math.round(ms);
 }
 
 /** Copies `fields` with its durations in milliseconds. Throws `invalid(message)` for an invalid string. */

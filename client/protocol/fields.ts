@@ -62,6 +62,7 @@ type StringType =
   | "key"
   | "name"
   | "prefix"
+  | "pattern"
   | "owner"
   | "reason"
   | "output"
@@ -374,7 +375,7 @@ export interface HistoryPage extends HistoryCoverage {
   readonly more: boolean;
 }
 
-/** The totals of a name, or of a group such as `order/*`. Durations are milliseconds. */
+/** The totals of a name or of a group, as a pattern such as `order/*`. Durations are milliseconds. */
 export interface NameRanking {
   readonly name: string;
   /** The sum of all waits. */

@@ -35,3 +35,8 @@ export function lockNameFault(name: string): string | undefined {
 export function lockPrefixFault(prefix: string): string | undefined {
   return textFault(prefix, LOCK_NAME_BYTES_MAX);
 }
+
+/** Like {@link lockNameFault} for a name pattern, in which every character of a name may be escaped. */
+export function namePatternFault(pattern: string): string | undefined {
+  return pattern === "" ? "it is empty" : textFault(pattern, 2 * LOCK_NAME_BYTES_MAX);
+}

@@ -139,8 +139,7 @@ const PERIOD_FIELDS = {
 
 /** The fields that select a part of the history. */
 const HISTORY_FIELDS = {
-  /** A name, in which `*` matches any text. */
-  name: "name",
+  name: "pattern",
   /** Only the requests that were waiting or held at some time in this range. */
   since: "time?",
   until: "time?",
@@ -367,7 +366,7 @@ export const OPERATIONS = {
   },
   /** Lists jobs by name. Paginated like `list`. */
   jobs: {
-    fields: { prefix: "prefix", after: "prefix?" },
+    fields: { prefix: "prefix", name: "pattern?", after: "prefix?" },
     defaults: { prefix: "" },
     permission: "read",
     response: { jobs: "job[]", next: "text|null" },
@@ -416,6 +415,8 @@ export const OPERATIONS = {
     fields: {
       /** Only names that begin with this text. */
       prefix: "prefix",
+      /** Only names that also match this pattern. */
+      name: "pattern?",
       /** Pagination cursor: `next` from the previous response. */
       after: "prefix?",
       /** Maximum number of names in the response. */
@@ -452,9 +453,9 @@ export const OPERATIONS = {
     permission: "read",
     response: { names: "nameRanking[]", ...HISTORY_COVERAGE },
   },
-  /** Subscribes to lock events for a name prefix, until the request is cancelled. */
+  /** Subscribes to lock events for a name prefix or pattern, until the request is cancelled. */
   watch: {
-    fields: { prefix: "prefix" },
+    fields: { prefix: "prefix", name: "pattern?" },
     defaults: { prefix: "" },
     permission: "read",
     response: {},
@@ -538,6 +539,12 @@ export const OPERATIONS = {
     },
   },
 } as const satisfies Readonly<Record<string, OperationSchema>>;
+
+/** Whether the `name` field of an operation is a pattern rather than a literal name. */
+export function takesPattern(op: keyof typeof OPERATIONS): boolean {
+  const { fields }: OperationSchema = OPERATIONS[op];
+  return fields.name === "pattern" || fields.name === "pattern?";
+}
 
 /** All messages that the server sends without a request. */
 export const PUSHES = {

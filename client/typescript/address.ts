@@ -3,7 +3,7 @@
  *
  * | Address | Transport |
  * |---|---|
- * | `distrilock://host[:port]` | TCP; default port 13123 |
+ * | `host[:port]` or `distrilock://host[:port]` | TCP; default port 13123 |
  * | `distrilocks://host[:port]` | TCP with TLS; not available in browsers |
  * | `ws://host[:port][/path]` | WebSocket; default port 80, path `/v1/ws` |
  * | `wss://host[:port][/path]` | WebSocket with TLS; default port 443 |
@@ -69,15 +69,17 @@ function isTcp({ protocol }: URL): boolean {
  * ```ts
  * import { equal } from "node:assert/strict";
  *
- * equal(parseAddress("distrilock://app3").href, "distrilock://app3:13123");
+ * equal(parseAddress("app3").href, "distrilock://app3:13123");
  * equal(parseAddress("wss://locks.example").href, "wss://locks.example/v1/ws");
  * ```
  *
  * @throws {TypeError} if the address is invalid.
  */
 export function parseAddress(url: string | URL): URL {
-  if (!URL.canParse(String(url))) throw badAddress(url, "it is not a URL");
-  const address = new URL(url);
+  const given = String(url).trim();
+  const text = given.includes("://") ? given : `distrilock://${given}`;
+  if (!URL.canParse(text)) throw badAddress(url, "the host or port is malformed");
+  const address = new URL(text);
   if (!isTcp(address) && address.protocol !== "ws:" && address.protocol !== "wss:") {
     throw badAddress(url, "the scheme must be distrilock, distrilocks, ws or wss");
   }
@@ -99,6 +101,6 @@ export function parseAddress(url: string | URL): URL {
 
 function badAddress(url: string | URL, why: string): TypeError {
   return new TypeError(
-    `Invalid server address "${url}": ${why}. Use the form distrilock://host:${TCP_PORT_DEFAULT}.`,
+    `Invalid server address "${url}": ${why}. Use a form such as host, host:${TCP_PORT_DEFAULT} or distrilocks://host.`,
   );
 }

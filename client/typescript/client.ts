@@ -146,7 +146,10 @@ export interface BreakOptions {
 
 /** Options of {@link Client.top}. */
 export interface TopOptions {
-  /** A name, in which `*` matches any text. Default: all names. */
+  /**
+   * A name pattern: `*` matches any text, a backslash makes the next character literal, and a trailing `/`
+   * selects everything below it. Default: all names.
+   */
   readonly name?: string | undefined;
   /** The start of the time range, in Unix milliseconds. */
   readonly since?: number | undefined;
@@ -172,6 +175,8 @@ export interface HistoryOptions extends TopOptions {
 export interface ListOptions {
   /** Lists only names with this prefix. */
   readonly prefix?: string | undefined;
+  /** Lists only names that match this pattern. See {@link TopOptions.name}. */
+  readonly name?: string | undefined;
 }
 
 /** A lock or a waiting request, with its lock name. */
@@ -771,8 +776,8 @@ export class Client extends Requester implements AsyncDisposable {
    * @throws the same errors as {@link who}.
    */
   async *list(options: ListOptions = {}): AsyncGenerator<NameState, void, undefined> {
-    const { prefix } = checkedOptions(options, ["prefix"]);
-    for await (const page of pages(this.#failover, "list", { prefix })) yield* page.names;
+    const { prefix, name } = checkedOptions(options, ["prefix", "name"]);
+    for await (const page of pages(this.#failover, "list", { prefix, name })) yield* page.names;
   }
 
   /**
@@ -785,9 +790,9 @@ export class Client extends Requester implements AsyncDisposable {
    * @throws the same errors as {@link who}.
    */
   async jobs(options: ListOptions = {}): Promise<Job[]> {
-    const { prefix } = checkedOptions(options, ["prefix"]);
+    const { prefix, name } = checkedOptions(options, ["prefix", "name"]);
     const jobs: Job[] = [];
-    for await (const page of pages(this.#failover, "jobs", { prefix })) jobs.push(...page.jobs);
+    for await (const page of pages(this.#failover, "jobs", { prefix, name })) jobs.push(...page.jobs);
     return jobs;
   }
 

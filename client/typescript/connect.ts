@@ -230,10 +230,9 @@ function failoverOptions(
   options: ClientOptions,
   internals: Partial<ConnectInternals>,
 ): FailoverOptions {
-  // `String` joins arrays with commas. Split only before a scheme, because a URL may itself contain commas.
-  const list = String(urls);
-  if (list === "") throw new RangeError("A server address is required, such as distrilock://host:13123.");
-  const servers = list.split(/,(?= *\w+:)/).map(parseAddress);
+  if (String(urls) === "") throw new RangeError("A server address is required, such as host:13123.");
+  const servers = [urls].flat().flatMap<string | URL>((url) => typeof url === "string" ? url.split(",") : url)
+    .map(parseAddress);
   // Browsers have no `process`, and polyfills may report a pid of 0.
   const ownPid = (globalThis as { process?: { pid?: number } }).process?.pid || undefined;
   const { name, host, pid = ownPid, accessKey, grace, reason: _reason, labels: _labels, ...more } = options;

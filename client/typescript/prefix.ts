@@ -5,11 +5,17 @@
  * @module
  */
 import { type Fields, isFields } from "../protocol/codec.ts";
+import type { Operation } from "../protocol/messages.ts";
+import { takesPattern } from "../protocol/operations.ts";
+import { escapePrefix } from "../protocol/pattern.js";
 
-/** Prepends `prefix` to each lock name, name prefix and cursor of a valid request, in place. */
+/** Prepends `prefix` to each lock name, pattern, name prefix and cursor of a valid request, in place. */
 export function addPrefix(prefix: string, request: Record<string, unknown>): Fields {
   if (Array.isArray(request.names)) request.names = request.names.map((name) => prefix + name);
-  for (const field of request.prefix === undefined ? ["name"] : ["prefix", "after"]) {
+  if (request.name !== undefined) {
+    request.name = (takesPattern(request.op as Operation) ? escapePrefix(prefix) : prefix) + request.name;
+  }
+  for (const field of request.prefix === undefined ? [] : ["prefix", "after"]) {
     if (request[field] !== undefined) request[field] = prefix + request[field];
   }
   return request;
@@ -25,11 +31,13 @@ const WITHOUT_LOCK_NAMES = ["client", "server", "labels"];
 export function removePrefix(prefix: string, message: unknown): void {
   if (Array.isArray(message)) return message.forEach((each) => removePrefix(prefix, each));
   if (!isFields(message)) return;
+  // The name in a row of `top` is a pattern.
+  const start = "longestWait" in message ? escapePrefix(prefix) : prefix;
   for (const [field, value] of Object.entries(message)) {
     const isName = field === "name" || field === "path" ||
       (field === "next" && ("names" in message || "jobs" in message));
-    if (isName && typeof value === "string" && value.startsWith(prefix)) {
-      Object.assign(message, { [field]: value.slice(prefix.length) });
+    if (isName && typeof value === "string" && value.startsWith(start)) {
+      Object.assign(message, { [field]: value.slice(start.length) });
     } else if (!WITHOUT_LOCK_NAMES.includes(field)) removePrefix(prefix, value);
   }
 }

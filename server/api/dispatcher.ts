@@ -10,6 +10,7 @@
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { Checked, CheckedRequest } from "../../client/protocol/messages.ts";
 import type { OPERATIONS } from "../../client/protocol/operations.ts";
+import { NamePattern } from "../../client/protocol/pattern.js";
 import { callerText } from "../auth/access.ts";
 import { denialOf, permissionOf } from "../auth/permissions.ts";
 import { visibilityRules, visibleTo } from "../auth/redaction.ts";
@@ -201,10 +202,12 @@ export class Dispatcher {
         return store.explain(session, request, command.name);
       case "list": {
         const { prefix, after = "", limit } = command;
-        return store.list(session, request, { prefix, after, limit, isVisible: visibleTo(caller.access) });
+        const [pattern, mayRead] = [new NamePattern(command.name ?? "*"), visibleTo(caller.access)];
+        const isVisible = (name: string) => pattern.matches(name) && mayRead(name);
+        return store.list(session, request, { prefix, after, limit, isVisible });
       }
       case "watch":
-        return watches.begin(session, request, command.prefix, { isLate: request < caller.lastAttempt });
+        return watches.begin(session, request, command, { isLate: request < caller.lastAttempt });
       default:
         return this.#respond(caller, request, this.#run(caller, command));
     }

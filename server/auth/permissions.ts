@@ -6,7 +6,8 @@
  */
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { Operation } from "../../client/protocol/messages.ts";
-import { OPERATIONS, type OperationSchema } from "../../client/protocol/operations.ts";
+import { OPERATIONS, type OperationSchema, takesPattern } from "../../client/protocol/operations.ts";
+import { NamePattern } from "../../client/protocol/pattern.js";
 import { displayName, subtreeName } from "../lock/internal_names.ts";
 import { assert } from "../runtime/assert.ts";
 import { type Access, OPEN_ACCESS, type Permission, WHOLE_DAEMON } from "./access.ts";
@@ -53,15 +54,16 @@ export function denialOf(access: Access, request: Scope): Denial | undefined {
     return isAllowed ? undefined : deny(access, `run "${op}"`, lacks);
   }
   const verb = VERBS[op] ?? op;
-  if (prefix !== undefined) {
-    if (access.allowsUnderPrefix(permission, prefix)) return undefined;
+  if (prefix !== undefined && !access.allowsUnderPrefix(permission, prefix)) {
     return deny(access, `${verb} "${prefix}*"`, `${lacks} for this prefix`);
   }
-  const isPattern = op === "history" || op === "top";
+  if (prefix !== undefined && request.name === undefined) return undefined;
   const denied = namesOf(request).find((name) => {
-    const wildcardAt = isPattern ? name.indexOf("*") : -1;
-    if (wildcardAt === -1) return !access.allows(permission, name);
-    return !access.allowsUnderPrefix(permission, name.slice(0, wildcardAt));
+    if (!takesPattern(op)) return !access.allows(permission, name);
+    // A pattern needs the permission for some name only, because the results omit the other names.
+    const pattern = new NamePattern(name);
+    if (pattern.exactName !== undefined) return !access.allows(permission, pattern.exactName);
+    return !access.allowsUnderPrefix(permission, pattern.prefix);
   });
   if (denied === undefined) return undefined;
   return deny(access, `${verb} "${displayName(denied)}"`, `${lacks} for this name`);

@@ -356,7 +356,7 @@ function count(min: number, max: number): ValueFormat<number> {
 function duration(minMs: number, maxMs: number): ValueFormat<number> {
   return {
     placeholder: "TIME",
-    expected: `a duration such as 30, 500ms, 30s, 5m or 2h, from ${minMs}ms to ${maxMs}ms`,
+    expected: `a duration such as 30, 500ms, 30s, 5m or 1h30m, from ${minMs}ms to ${maxMs}ms`,
     json: "time",
     parse: (text) => within(parseDuration(text, maxMs), minMs, maxMs),
   };

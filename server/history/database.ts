@@ -8,6 +8,7 @@ import { DatabaseSync, type SQLInputValue, type StatementSync } from "node:sqlit
 import { LOSS_OUTCOMES } from "../../client/protocol/history.ts";
 import { LIST_NAMES_MAX } from "../../client/protocol/limits.ts";
 import type { HistoryGap, NameRanking, ServerPeriod } from "../../client/protocol/messages.ts";
+import { escapeName, NamePattern } from "../../client/protocol/pattern.js";
 import { ancestors } from "../lock/paths.ts";
 import { allows } from "../auth/access_keys.ts";
 import {
@@ -95,6 +96,7 @@ export class HistoryDatabase {
       this.#checkFormat();
       this.#database.exec(SCHEMA);
       this.#database.function("readable", (name) => Number(this.#mayRead(name as string)));
+      this.#database.function("escape_name", (name) => escapeName(name as string));
       this.endPeriod("crashed");
     } catch (error) {
       this.close();
@@ -251,7 +253,8 @@ export class HistoryDatabase {
 
   #search(query: Query): Pick<QueryResult, "entries" | "fragments"> {
     const entries = this.#select(query, `entries WHERE ${IS_IN_RANGE}`);
-    for (const name of query.name.includes("*") ? [] : ancestors(query.name)) {
+    const { exactName } = new NamePattern(query.name);
+    for (const name of exactName === undefined ? [] : ancestors(exactName).map(escapeName)) {
       entries.push(
         ...this.#select({ ...query, name }, `entries INDEXED BY trees WHERE tree AND ${IS_IN_RANGE}`),
       );
@@ -288,7 +291,8 @@ export class HistoryDatabase {
       { since, until },
     );
     const sql = `
-      SELECT iif(min(name) = max(name), name, name_group) AS name, ${RANKING_COLUMNS} FROM entries NOT INDEXED
+      SELECT iif(min(name) = max(name), escape_name(name), name_group) AS name, ${RANKING_COLUMNS}
+      FROM entries NOT INDEXED
       WHERE id >= :startId AND id < :startId + ${RANKING_CHUNK} AND ${IS_IN_RANGE} AND NOT is_extra_slot AND ${where}
       GROUP BY ${name === "*" ? "name_group" : "entries.name"}`;
     const ranking = new Ranking(name);
@@ -335,8 +339,10 @@ function filterOf(query: Query): { where: string; parameters: Parameters } {
     conditions.push(condition);
     Object.assign(parameters, values);
   };
-  if (!name.includes("*")) add("name = :name", { name });
-  else if (name !== "*") add("name GLOB :name", { name: name.replace(/[?[]/g, "[$&]") });
+  const { exactName, literals } = new NamePattern(name);
+  const glob = literals.map((literal) => literal.replace(/[*?[]/g, "[$&]")).join("*");
+  if (exactName !== undefined) add("name = :name", { name: exactName });
+  else if (glob !== "*") add("name GLOB :name", { name: glob });
   if (token !== undefined) add("token = :token", { token });
   if (granted) add("token IS NOT NULL");
   if (notable) add(`importance = ${IMPORTANCE.notable}`);

@@ -6,6 +6,7 @@
  * @module
  */
 import type { NameRanking } from "../../client/protocol/messages.ts";
+import { escapeName } from "../../client/protocol/pattern.js";
 
 /**
  * Matches the parts of a name that look generated, so that `order/1` and `order/2` form one group: UUIDs,
@@ -19,7 +20,7 @@ const CHILDREN_MAX = 50;
 const ROWS_MAX = 20_000;
 
 /**
- * Replaces the ids in a name by `*`.
+ * Returns the pattern of a name's group, in which its ids are replaced by `*`.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -29,10 +30,10 @@ const ROWS_MAX = 20_000;
  * ```
  */
 export function groupOf(name: string): string {
-  return name.replace(GENERATED_ID, "*");
+  return escapeName(name).replace(GENERATED_ID, "*");
 }
 
-/** Adds up partial rankings, such as those of several daemons. */
+/** Adds up partial rankings, such as those of several daemons. The `name` of a row is a pattern. */
 export class Ranking {
   /** Whether there were too many names to keep them all. */
   isTrimmed = false;
@@ -78,8 +79,8 @@ export class Ranking {
     });
   }
 
-  #groupOf(name: string): string {
-    const group = groupOf(name);
+  #groupOf(pattern: string): string {
+    const group = pattern.replace(GENERATED_ID, "*");
     const prefix = prefixesOf(group).find((each) => this.#collapsed.has(each));
     return prefix === undefined ? group : `${prefix}*`;
   }

@@ -14,6 +14,7 @@ import type {
   ResponseByOperation,
 } from "../../client/protocol/messages.ts";
 import { clientText } from "../../client/protocol/text.ts";
+import { NamePattern } from "../../client/protocol/pattern.js";
 import type { Visibility } from "../auth/redaction.ts";
 import type { Ending, SessionId } from "../lock/commands.ts";
 import type { TableObserver } from "../lock/observer.ts";
@@ -183,11 +184,12 @@ export class Jobs implements TableObserver {
     this.#report({ ...stored, record });
   }
 
-  #list({ prefix, after = "" }: Checked<"jobs">, isVisible: Visibility): JobResponse {
+  #list({ prefix, name = "*", after = "" }: Checked<"jobs">, isVisible: Visibility): JobResponse {
+    const pattern = new NamePattern(name);
     const jobs: Job[] = [];
     let length = 0;
     for (const stored of this.#readable(isVisible)) {
-      if (stored.name <= after || !stored.name.startsWith(prefix)) continue;
+      if (stored.name <= after || !stored.name.startsWith(prefix) || !pattern.matches(stored.name)) continue;
       if (jobs.length === PAGE_JOBS_MAX || length > PAGE_LENGTH_MAX) return { jobs, next: jobs.at(-1)!.name };
       jobs.push(this.#describe(stored));
       length += JSON.stringify(jobs.at(-1)).length;

@@ -7,7 +7,7 @@
  * @module
  */
 import { Cron } from "croner";
-import { MS_BY_UNIT, parseDuration } from "../../client/protocol/duration.ts";
+import { durationMs, MS_BY_UNIT } from "../../client/protocol/duration.ts";
 import { SCHEDULE_SEPARATOR } from "../../client/protocol/job_text.ts";
 import { LIFE_MS_MIN } from "../../client/protocol/limits.ts";
 import type { Checked, JobSchedule } from "../../client/protocol/messages.ts";
@@ -79,10 +79,7 @@ function canonicalZone(zone: string, subject: string): string {
 
 /** Reads `@every 1h30m`. */
 function readInterval(expression: string): number {
-  const parts = expression.slice("@every".length).trim().split(/(?<=[a-z])(?=\d)/);
-  // A part without a unit is invalid.
-  const partsMs = parts.map((part) => /\d$/.test(part) ? NaN : parseDuration(part, Infinity) ?? NaN);
-  const everyMs = partsMs.reduce((sum, ms) => sum + ms);
+  const everyMs = durationMs(expression.slice("@every".length).trim()) ?? 0;
   if (everyMs >= LIFE_MS_MIN) return everyMs;
   refuseSchedule(expression, `expected a duration of at least ${LIFE_MS_MIN}ms, such as 1h30m`);
 }

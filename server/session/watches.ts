@@ -18,6 +18,7 @@
  *
  * @module
  */
+import { NamePattern } from "../../client/protocol/pattern.js";
 import type { LockTable } from "../lock/table.ts";
 import { assert } from "../runtime/assert.ts";
 import type { Clock } from "../runtime/clock.ts";
@@ -76,10 +77,20 @@ const CAUGHT_UP_FRACTION = 1 / 16;
 /** Interval for checking watches that are behind, in milliseconds. */
 export const CATCH_UP_INTERVAL_MS = 50;
 
-interface Watch {
+/** Selects the names that start with `prefix` and match the pattern `name`. */
+export interface NameFilter {
+  readonly prefix: string;
+  readonly name?: string | undefined;
+}
+
+export function isSameFilter(a: NameFilter, b: NameFilter): boolean {
+  return a.prefix === b.prefix && a.name === b.name;
+}
+
+interface Watch extends NameFilter {
   readonly session: SessionId;
   readonly id: number;
-  readonly prefix: string;
+  readonly pattern: NamePattern | undefined;
   seq: number;
 }
 
@@ -107,13 +118,12 @@ export class Watches {
    * Starts a watch and emits `watching` or `refused`. A repeated id is a retry. `isLate` marks a request from
    * before the last resume: if the watch is unknown, it belonged to another daemon and needs a resync.
    */
-  begin(session: SessionId, id: number, prefix: string, { isLate = false } = {}): void {
+  begin(session: SessionId, id: number, filter: NameFilter, { isLate = false } = {}): void {
     const { emit, limits: { watchesPerSessionMax } } = this.#options;
     const watches = this.#bySession.get(session);
     const existing = watches?.get(id);
-    if (existing && existing.prefix !== prefix) {
-      const message =
-        `Cannot watch "${prefix}*": request id ${id} is already watching "${existing.prefix}*".`;
+    if (existing && !isSameFilter(existing, filter)) {
+      const message = `Cannot watch: request id ${id} is already watching other names.`;
       return emit({ type: "refused", session, request: id, code: "BAD_REQUEST", message });
     }
     if (!existing && (watches?.size ?? 0) >= watchesPerSessionMax) {
@@ -121,7 +131,7 @@ export class Watches {
         `Cannot watch: the session is at its limit of ${watchesPerSessionMax} watches. Cancel one first.`;
       return emit({ type: "refused", session, request: id, code: "LIMIT", message });
     }
-    const added = existing ? undefined : this.#add(session, id, prefix);
+    const added = existing ? undefined : this.#add(session, id, filter);
     emit({ type: "watching", session, request: id });
     if (added && isLate) emit({ type: "resync", session, watch: id, seq: ++added.seq });
   }
@@ -196,18 +206,20 @@ export class Watches {
     return this.#following[prefix.length] ??= new Map();
   }
 
-  #add(session: SessionId, id: number, prefix: string): Watch {
+  #add(session: SessionId, id: number, { prefix, name }: NameFilter): Watch {
     const { table, clock } = this.#options;
     // Building events is costly, so the table does it only while there is a watch.
     if (this.#bySession.size === 0) table.watch((event) => this.publish(event, clock.now()));
-    const watch: Watch = { session, id, prefix, seq: 0 };
+    const pattern = name === undefined ? undefined : new NamePattern(name);
+    const watch: Watch = { session, id, prefix, name, pattern, seq: 0 };
     getOrCreate(this.#bySession, session, () => new Map()).set(id, watch);
     addTo(this.#indexFor(watch), prefix, watch);
     return watch;
   }
 
   #send(watch: Watch, event: LockEvent, now: number): void {
-    const { session, id } = watch;
+    const { session, id, pattern } = watch;
+    if (pattern && !pattern.matches(event.name)) return;
     // Check the permission first: a resync would reveal that something happened to a hidden name.
     if (!this.#options.mayRead(session, event.name)) return;
     if (this.#isSlow(session)) return this.#fallBehind(watch, now);

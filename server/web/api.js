@@ -111,7 +111,7 @@ export class Api {
   }
 
   /**
-   * Returns the latest holds of a name or pattern, or none if the history is unavailable.
+   * Returns the latest holds that match a pattern, or none if the history is unavailable.
    *
    * @param {string} name
    * @param {number} limit

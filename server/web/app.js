@@ -17,6 +17,7 @@ import { JobPanel } from "./jobs.js";
 import { LockTable, SessionTable } from "./tables.js";
 import { NamePanel } from "./name_panel.js";
 import { Numbers } from "./numbers.js";
+import { NamePattern } from "./pattern.js";
 import { currentRoute, fragmentOf } from "./route.js";
 import { BlockerSummary } from "./summary.js";
 import { clockTime, duration, plural, sentence } from "./format.js";
@@ -157,7 +158,7 @@ class Page {
       this.#poll();
       this.#history.loadRecent();
       // The list turned out to be truncated, so an earlier search must be repeated on the server.
-      if (isTruncated && this.#search.value !== prefix) this.#onSearch();
+      if (isTruncated && new NamePattern(this.#search.value).prefix !== prefix) this.#onSearch();
     }
     this.#phase = phase;
     this.#drawSoon();
@@ -221,7 +222,7 @@ class Page {
     const { isTruncated, prefix } = this.#follower;
     // The board is incomplete, so run a prefix search on the server.
     if (isTruncated || prefix !== "") {
-      this.#searchTimer = setTimeout(() => this.#follower.start(value), TYPING_MS);
+      this.#searchTimer = setTimeout(() => this.#follower.start(new NamePattern(value).prefix), TYPING_MS);
     }
   }
 

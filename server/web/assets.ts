@@ -6,6 +6,7 @@
  * @module
  */
 import { createHash } from "node:crypto";
+import pattern from "../../client/protocol/pattern.js" with { type: "text" };
 import api from "./api.js" with { type: "text" };
 import app from "./app.js" with { type: "text" };
 import board from "./board.js" with { type: "text" };
@@ -64,6 +65,7 @@ export const ASSETS: ReadonlyMap<string, Asset> = new Map([
   asset("/web/tables.js", tables),
   asset("/web/name_panel.js", namePanel),
   asset("/web/numbers.js", numbers),
+  asset("/web/pattern.js", pattern),
   asset("/web/summary.js", summary),
   asset("/web/format.js", format),
 ]);

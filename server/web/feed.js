@@ -9,7 +9,7 @@
 /** @import { Board, BoardEvent } from "./board.js" */
 import { byId, element, nameButton, setText } from "./element.js";
 import { isFailure, outcomeText } from "./history_text.js";
-import { clockTime, matchesSearch, nameOf } from "./format.js";
+import { clockTime, nameOf, searchMatcher } from "./format.js";
 
 /** The maximum number of lines kept, and added per render. Excess events are only counted. */
 const LINES_MAX = 100;
@@ -102,9 +102,8 @@ export class Feed {
   show({ search, nowMs }) {
     this.#announce(nowMs);
     if (this.#isPaused || this.#pending.length === 0) return;
-    const matching = this.#pending.filter(({ event: { name, party } }) =>
-      matchesSearch(search, name, [party])
-    );
+    const isMatch = searchMatcher(search);
+    const matching = this.#pending.filter(({ event: { name, party } }) => isMatch(name, [party]));
     const shown = matching.slice(-BURST_MAX);
     const skipped = this.#skipped + matching.length - shown.length;
     this.#pending = [];

@@ -4,6 +4,7 @@
  * @module
  */
 /** @import { HistoryEntry, Party } from "../../client/protocol/messages.ts" */
+import { NamePattern } from "./pattern.js";
 
 /** A non-breaking space, used between a number and its unit. */
 const NBSP = "\u00a0";
@@ -137,24 +138,28 @@ export function labelsOf({ labels = {} }) {
 }
 
 /**
- * Whether every search term occurs in the name or in the details of its holders and waiters.
+ * Returns a test for the text in the search box. A pattern selects names, as in the CLI. Plain text matches if
+ * each of its words occurs in the name or in the details of its holders and waiters.
  *
  * @param {string} search
- * @param {string} name
- * @param {readonly Party[]} parties
+ * @returns {(name: string, parties: readonly Party[]) => boolean}
  */
-export function matchesSearch(search, name, parties) {
+export function searchMatcher(search) {
+  const pattern = new NamePattern(search);
+  if (pattern.exactName !== search) return (name) => pattern.matches(name);
   const words = search.toLowerCase().split(/\s+/).filter(Boolean);
-  if (words.length === 0) return true;
-  const texts = parties.flatMap((party) => [
-    nameOf(party),
-    locationOf(party),
-    party.reason,
-    party.owner,
-    labelsOf(party),
-  ]);
-  const text = [name, ...texts].join("\n").toLowerCase();
-  return words.every((word) => text.includes(word));
+  if (words.length === 0) return () => true;
+  return (name, parties) => {
+    const texts = parties.flatMap((party) => [
+      nameOf(party),
+      locationOf(party),
+      party.reason,
+      party.owner,
+      labelsOf(party),
+    ]);
+    const text = [name, ...texts].join("\n").toLowerCase();
+    return words.every((word) => text.includes(word));
+  };
 }
 
 /**

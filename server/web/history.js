@@ -11,6 +11,7 @@
 import { ApiError } from "./api.js";
 import { bindCopyButton, byId, element, setText } from "./element.js";
 import { dateAndTime, elapsed, isFailure, outcomeText, waitText } from "./history_text.js";
+import { escapeName } from "./pattern.js";
 import { currentRoute, fragmentOf } from "./route.js";
 import { Timeline } from "./timeline.js";
 import { clockTime, formatCount, locationOf, nameOf, plural } from "./format.js";
@@ -295,12 +296,15 @@ function outageItems(periods) {
   });
 }
 
-/** @param {string} name */
-function nameCell(name) {
+/**
+ * @param {string} text
+ * @param {string} pattern What the link selects.
+ */
+function nameCell(text, pattern) {
   return element(
     "th",
     { scope: "row" },
-    element("a", { class: "mono", href: fragmentOf({ name, token: "" }) }, name),
+    element("a", { class: "mono", href: fragmentOf({ name: pattern, token: "" }) }, text),
   );
 }
 
@@ -310,7 +314,7 @@ function topRow({ name, waited, longestWait, grants, failed, losses, longestHold
   return element(
     "tr",
     {},
-    nameCell(name),
+    nameCell(name, name),
     cell(elapsed(waited)),
     cell(elapsed(longestWait)),
     cell(formatCount(grants)),
@@ -332,7 +336,7 @@ function entryRow(entry) {
     "tr",
     {},
     element("td", { class: "time" }, time, hint(date)),
-    nameCell(name),
+    nameCell(name, escapeName(name)),
     element("td", {}, element("bdi", { class: "who" }, nameOf(entry)), hint(locationOf(entry))),
     element("td", {}, reason),
     element("td", {}, waitText(entry)),

@@ -9,6 +9,7 @@
 import { ApiError } from "./api.js";
 import { bindCopyButton, byId, element, replaceAll, setText } from "./element.js";
 import { entryText } from "./history_text.js";
+import { escapeName } from "./pattern.js";
 import { linkTo } from "./route.js";
 import {
   clockTime,
@@ -66,7 +67,7 @@ export class NamePanel {
     this.#shown = "";
     this.#outcome.hidden = true;
     setText(this.#title, name);
-    byId("name-history", HTMLAnchorElement).href = linkTo("history", { name });
+    byId("name-history", HTMLAnchorElement).href = linkTo("history", { name: escapeName(name) });
     this.#body.replaceChildren(element("p", { class: "empty" }, "Loading…"));
     if (!this.#dialog.open) this.#dialog.showModal();
     this.poll();
@@ -100,7 +101,7 @@ export class NamePanel {
     if (!this.#dialog.open) return;
     try {
       const state = await this.#api.who(name);
-      const [last] = state.free ? await this.#api.latestHolds(name, 1) : [];
+      const [last] = state.free ? await this.#api.latestHolds(escapeName(name), 1) : [];
       if (name === this.#name) this.#show(state, last);
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;

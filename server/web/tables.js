@@ -13,10 +13,10 @@ import {
   duration,
   formatCount,
   locationOf,
-  matchesSearch,
   MODE_MEANINGS,
   modeOf,
   nameOf,
+  searchMatcher,
   sentence,
   shortDuration,
 } from "./format.js";
@@ -123,9 +123,10 @@ export class LockTable {
     const board = this.#board;
     const key = JSON.stringify([board.version, this.#order, this.#isReversed, search]);
     if (key === this.#matches.key) return this.#matches.entries;
+    const isMatch = searchMatcher(search);
     const entries = board.names.flatMap((name) => {
       const entry = board.get(name);
-      return entry && matchesSearch(search, name, [...entry.held, ...entry.waiting]) ? [entry] : [];
+      return entry && isMatch(name, [...entry.held, ...entry.waiting]) ? [entry] : [];
     });
     entries.sort(ORDERS[this.#order]);
     if (this.#isReversed) entries.reverse();

@@ -84,8 +84,8 @@ test("[P-130] each way of losing a lock has its own outcome, and is logged", asy
   await using peer = await connectRaw(daemon, "tcp");
   await peer.request({ id: 2, op: "acquire", name: "died" });
   peer.end();
-  await new RestPeer(daemon).acquire({ name: "expired", ttl: 100 });
-  await new RestPeer(daemon).acquire({ name: "max-hold", maxHold: 100 });
+  await new RestPeer(daemon).acquire({ name: "expired", ttl: "100ms" });
+  await new RestPeer(daemon).acquire({ name: "max-hold", maxHold: "100ms" });
   await alice.acquire("kicked");
   await bob.administrator.kick((await bob.who("kicked")).held[0]!.session, "leaking");
   await eventually("five logged losses", () => losses.length === 5);

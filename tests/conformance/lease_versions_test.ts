@@ -46,12 +46,12 @@ testRest("[H-67] [I-22] a late renewal, conversion, value or release changes not
   await lock.renew({ ttl: HOUR_MS, version: stored.body.version });
   const promised = await lock.state();
   const late = [
-    await lock.renew({ ttl: 100, version }),
+    await lock.renew({ ttl: "100ms", version }),
     await lock.convert({ mode: "PR", version }),
     await lock.setValue({ value: "old", version }),
     await lock.release(version),
     await peer.request(`DELETE /v1/locks/${grant.lock}`, { key, body: { version } }),
-    await peer.request("POST /v1/lease/renew", { key, body: { ttl: 100, version } }),
+    await peer.request("POST /v1/lease/renew", { key, body: { ttl: "100ms", version } }),
     await peer.request(`DELETE /v1/lease?token=${token}&version=${version}`, { key }),
     await peer.request(`POST /v1/lease/cancel?token=${token}&version=${version}`, { key }),
   ];
@@ -85,7 +85,7 @@ testRest("[P-147] [I-22] a renewal without a version only extends the TTL", asyn
   await lock.renew({ ttl: HOUR_MS });
   const extended = await lock.state();
   deepEqual([extended.ttl, extended.minutesLeft], [HOUR_MS, 60]);
-  const late = await lock.renew({ ttl: 100 });
+  const late = await lock.renew({ ttl: "100ms" });
   equal(late.status, 200);
   deepEqual(await lock.state(), { ...extended, version: extended.version + 1 });
 });
@@ -141,7 +141,7 @@ Deno.test("[P-147] [I-22] a version survives a restart", async () => {
   await first[Symbol.asyncDispose]();
   await using second = await startDaemon({ directory: directory.path });
   const lock = requestsFor(new RestPeer(second), grant);
-  const late = await lock.renew({ ttl: 100, version: grant.version });
+  const late = await lock.renew({ ttl: "100ms", version: grant.version });
   deepEqual(codeOf(late), STALE_VERSION);
   const current = await lock.renew({ version: ignored.body.version });
   equal(current.body.version, ignored.body.version + 1);
@@ -245,9 +245,9 @@ testRest("[P-112] [I-22] a repeated acquire extends the minimum hold, and never 
   const request = { name: "a", ttl: HOUR_MS };
   const grant = await peer.acquire(request, CHOSEN_KEY);
   await peer.acquire({ ...request, atLeast: 10 * MINUTE_MS }, CHOSEN_KEY);
-  await peer.acquire({ ...request, atLeast: 1 }, CHOSEN_KEY);
+  await peer.acquire({ ...request, atLeast: "1ms" }, CHOSEN_KEY);
   await peer.release(grant);
-  const rival = await peer.request("POST /v1/locks", { body: { name: "a", wait: 100 } });
+  const rival = await peer.request("POST /v1/locks", { body: { name: "a", wait: "100ms" } });
   deepEqual(codeOf(rival), [408, "TIMEOUT"]);
 });
 
@@ -334,7 +334,7 @@ testRest("[P-112] [I-17] a request that joins a wait keeps its own limit", async
   await peer.untilWaiting("a", 1);
 
   const tried = await peer.request("POST /v1/locks", { key: KEY, body: { name: "a" } });
-  const waited = await peer.request("POST /v1/locks", { key: KEY, body: { name: "a", wait: 50 } });
+  const waited = await peer.request("POST /v1/locks", { key: KEY, body: { name: "a", wait: "50ms" } });
   await peer.release(holder);
 
   deepEqual([tried.body.code, waited.body.code], ["BUSY", "TIMEOUT"]);

@@ -220,7 +220,7 @@ testWithAccessKeys(
     await replace({ ops: RULES.ops, alice: "acquire:a/*", "alice+2": "read,acquire:*" });
     await as("ops")("POST /v1/locks", { body: { name: "a/1", reason: "secret" } });
     const { body: { lock, key } } = await as("alice")("POST /v1/locks", { body: { name: "a/2" } });
-    const send = (name: string) => as("alice")("POST /v1/locks", { body: { name, wait: 50 }, key });
+    const send = (name: string) => as("alice")("POST /v1/locks", { body: { name, wait: "50ms" }, key });
     for (let round = 0; round < 5; round++) {
       await Promise.all(Array.from({ length: 30 }, async () => {
         const [denied, late] = [send("b/1"), send("a/1")];

@@ -82,6 +82,17 @@ function after(id: string): RestOptions {
   return { headers: { "last-event-id": id } };
 }
 
+testRest(
+  "[P-171] a stream delivers the names that match its pattern, and resumes only with it",
+  async (peer) => {
+    await using events = await openEvents(peer, "?name=*/b");
+    for (const name of ["a/c", "a/b"]) await peer.acquire({ name });
+    equal(await events.nextLockEvent(), "granted a/b");
+    await using other = await openEvents(peer, "?name=*/c", { headers: { "last-event-id": events.lastId } });
+    equal(await other.nextLockEvent(), "resync");
+  },
+);
+
 testRest("[H-16] a stream delivers events for its prefix, each with an id", async (peer) => {
   await using events = await openEvents(peer, "?prefix=x/");
   equal(events.response.headers.get("content-type"), "text/event-stream");
@@ -105,7 +116,7 @@ testRest("[H-16] a stream delivers events for its prefix, each with an id", asyn
   await peer.request("POST /v1/break", { body: { name: "x/1", token, reason: "stuck" } });
   const broken = await events.next();
   deepEqual([broken?.event, broken?.data.reason], ["broken", "stuck"]);
-  await peer.acquire({ name: "x/2", ttl: 100 });
+  await peer.acquire({ name: "x/2", ttl: "100ms" });
   equal(await events.nextLockEvent(), "granted x/2");
   const lost = await events.next();
   deepEqual([lost?.event, lost?.data.reason], ["lost", "expired"]);

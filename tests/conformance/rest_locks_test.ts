@@ -103,7 +103,7 @@ testRest("[H-6] renew extends a lock, but not beyond maxHold", async (peer) => {
 testRest("[H-7] acquire tries once without wait, and a timeout reports the blocker", async (peer) => {
   await peer.acquire({ name: "a", reason: "first" });
   deepEqual(codeOf(await peer.request("POST /v1/locks", { body: { name: "a" } })), [423, "BUSY"]);
-  const late = await peer.request("POST /v1/locks", { body: { name: "a", wait: 20 } });
+  const late = await peer.request("POST /v1/locks", { body: { name: "a", wait: "20ms" } });
   deepEqual(codeOf(late), [408, "TIMEOUT"]);
   equal(late.body.blockedBy[0].reason, "first");
 });
@@ -116,14 +116,14 @@ testRest("a refused conversion names the lock", async (peer) => {
 });
 
 testRest("[H-7] a wait is limited to httpWaitMsMax", async (peer) => {
-  const grant = await peer.acquire({ name: "a", wait: 50 });
+  const grant = await peer.acquire({ name: "a", wait: "50ms" });
   for (
     const [line, key] of [["POST /v1/locks", undefined], [
       `POST /v1/locks/${grant.lock}/convert`,
       grant.key,
     ]] as const
   ) {
-    const body = key ? { mode: "PR", wait: 51 } : { name: "b", wait: 51 };
+    const body = key ? { mode: "PR", wait: "51ms" } : { name: "b", wait: "51ms" };
     const refused = await peer.request(line, { body, key });
     deepEqual(codeOf(refused), [400, "BAD_REQUEST"], "an excessive wait is not a retryable error");
     match(refused.body.detail, /httpWaitMsMax/);

@@ -165,7 +165,7 @@ async function exerciseLockRoutes(validator: ResponseValidator): Promise<void> {
   await validator.call("getLock", `GET /v1/locks/${several.lock}`, { key: several.key });
   const refused = await validator.call("acquireLock", "POST /v1/locks", { body: { name: "x" } });
   equal(refused.status, 423);
-  await validator.call("acquireLock", "POST /v1/locks", { body: { name: "x", wait: 10 } });
+  await validator.call("acquireLock", "POST /v1/locks", { body: { name: "x", wait: "10ms" } });
   await validator.call("releaseLock", `DELETE /v1/locks/${several.lock}`, { key: several.key });
   const { body: { lock, key, version: staleVersion } } = await validator.call(
     "acquireLock",
@@ -180,10 +180,10 @@ async function exerciseLockRoutes(validator: ResponseValidator): Promise<void> {
     await validator.call(id, line, { key, body: { ...fields, version } });
     await validator.call(id, line, { key, body: { ...fields, version: staleVersion } });
   };
-  await change("convertLock", `POST ${path}/convert`, { mode: "PR", wait: 10 });
+  await change("convertLock", `POST ${path}/convert`, { mode: "PR", wait: "10ms" });
   const other = await validator.call("acquireLock", "POST /v1/locks", { body: { name: "x", mode: "PR" } });
   await change("convertLock", `POST ${path}/convert`, { mode: "EX" });
-  await change("convertLock", `POST ${path}/convert`, { mode: "EX", wait: 10 });
+  await change("convertLock", `POST ${path}/convert`, { mode: "EX", wait: "10ms" });
   await validator.call("releaseLock", `DELETE /v1/locks/${other.body.lock}`, { key: other.body.key });
   await change("convertLock", `POST ${path}/convert`, { mode: "EX" });
   await change("renewLock", `POST ${path}/renew`, {});
@@ -377,7 +377,7 @@ function checkStatusCoverage({ statuses }: ResponseValidator): void {
 
 Deno.test("[H-19] the request schemas accept valid requests and reject invalid ones", () => {
   const schema = "/components/schemas/AcquireRequest";
-  for (const good of [{ name: "/ä b" }, { names: ["a", "b"], mode: "shared", wait: 0, ttl: 100 }]) {
+  for (const good of [{ name: "/ä b" }, { names: ["a", "b"], mode: "shared", wait: 0, ttl: "100ms" }]) {
     equal(check(schema, good), "", JSON.stringify(good));
   }
   for (const name of ["", "a\nb", "\x7f", "x".repeat(1_025)]) {

@@ -64,6 +64,8 @@ export const LAYERS: readonly Layer[] = [
   },
   { scope: "server/history/", mayImport: ["server/history/", ...UNDER_SESSION] },
   { scope: "server/api/", mayImport: UNDER_API },
+  { scope: "server/web/assets.ts", mayImport: ["server/web/", "client/protocol/pattern.js"] },
+  { scope: "server/web/pattern.js", mayImport: ["client/protocol/pattern.js"] },
   // Runs in browsers, and refers to the daemon's response types only in JSDoc.
   { scope: "server/web/", mayImport: ["server/web/"] },
   // An in-process connection implements both the client transport and the server side.

@@ -18,7 +18,7 @@ export class SourceFile {
 
   /** True for TypeScript, and for the web UI's JavaScript, which is typed with JSDoc. */
   get isTypeScript(): boolean {
-    return this.path.endsWith(".ts") || /^server\/web\/[^/]+\.js$/.test(this.path);
+    return this.path.endsWith(".ts") || /^(?:server\/web|client\/protocol)\/[^/]+\.js$/.test(this.path);
   }
 
   /** Parsed on first use. */

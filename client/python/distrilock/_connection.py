@@ -94,12 +94,12 @@ def _endpoint(address: SplitResult) -> Endpoint:
 
 def parse_address(text: str) -> SplitResult:
     try:
-        address = urlsplit(text.strip())
+        address = urlsplit(text.strip() if "://" in text else f"distrilock://{text.strip()}")
         is_valid = address.hostname and address.port != 0 and address.path in ("", "/")
     except ValueError:  # a malformed port or IPv6 address
         is_valid = False
     if not is_valid or address.scheme not in ("distrilock", "distrilocks"):
-        raise invalid(f"Invalid server address {text!r}. Use distrilock://host:{PORT} or distrilocks://host.")
+        raise invalid(f"Invalid server address {text!r}. Use host, host:{PORT} or distrilocks://host.")
     return address
 
 

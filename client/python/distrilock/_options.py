@@ -9,7 +9,7 @@ from typing import Any, Callable, Dict, Iterable, List, Optional, TypedDict, Uni
 from ._errors import Message, invalid
 
 Names = Union[str, Iterable[str]]
-Duration = Union[float, str, datetime.timedelta]  # seconds, or a string such as "500ms" or "2h"
+Duration = Union[float, str, datetime.timedelta]  # seconds, or a string such as "500ms" or "1h30m"
 
 
 class _HolderOptions(TypedDict, total=False):
@@ -65,7 +65,9 @@ class AcquireOptions(OnceOptions, _LockOptions, total=False):
 
 _SECONDS = {"wait", "ttl", "max_hold", "at_least", "every", "grace"}
 CALLBACKS = ("on_lost", "on_expiring", "on_yield")
-_DURATION = re.compile(r"([0-9]+(?:\.[0-9]+)?)(ms|s|m|h|d)?")
+_NUMBER = r"[0-9]+(?:\.[0-9]+)?"
+_PART = re.compile(f"({_NUMBER})(ms|s|m|h|d)?")
+_DURATION = re.compile(f"{_NUMBER}|(?:{_NUMBER}(?:ms|s|m|h|d))+")
 _UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3_600, "d": 86_400}
 
 
@@ -97,8 +99,8 @@ def to_seconds(option: str, value: Any) -> float:
     seconds = value
     if isinstance(value, datetime.timedelta):
         seconds = value.total_seconds()
-    elif isinstance(value, str) and (match := _DURATION.fullmatch(value)):
-        seconds = float(match[1]) * _UNIT_SECONDS[match[2] or "s"]
+    elif isinstance(value, str) and _DURATION.fullmatch(value):
+        seconds = sum(float(count) * _UNIT_SECONDS[unit or "s"] for count, unit in _PART.findall(value))
     try:
         is_time = seconds is not True and math.isfinite(seconds) and 0 <= seconds < 1e9
     except TypeError:

@@ -67,6 +67,13 @@ class ApiTest(unittest.TestCase):
             self.assertEqual(sent, [7_200_000, 86_400_000, 500])
             lock.renew(datetime.timedelta(minutes=1))
             self.assertEqual(server.request["ttl"], 60_000)
+            lock.renew("1h30m500ms")
+            self.assertEqual(server.request["ttl"], 5_400_500)
+            self.assertRaises(distrilock.InvalidRequestError, lock.renew, "1h30")
+
+    def test_an_address_needs_no_scheme(self) -> None:
+        with FakeServer() as server, distrilock.connect(server.url.split("://")[1]) as client:
+            self.assertEqual(client.acquire("a").name, "a")
 
     def test_exit_releases_locks_immediately(self) -> None:
         start = "import asyncio, distrilock, signal, sys\nsignal.signal(signal.SIGTERM, lambda *_: sys.exit())\n"

@@ -13,7 +13,7 @@ import { Refusal } from "../../runtime/refusal.ts";
 import { lockEventJson } from "../protocol_handler.ts";
 import type { Access } from "../../auth/access.ts";
 import type { Caller, Session, SessionEffect, SessionListener } from "../../session/session.ts";
-import type { WatchEvent, WatchResync } from "../../session/watches.ts";
+import { isSameFilter, type NameFilter, type WatchEvent, type WatchResync } from "../../session/watches.ts";
 import { type HttpRequest, readRest } from "./request.ts";
 import { type HttpResponse, ResponseStream } from "./response.ts";
 import type { HttpContext } from "./context.ts";
@@ -31,7 +31,8 @@ export class EventStreams {
 
   /** Handles `GET /v1/events` by resuming the stream in `Last-Event-ID`, or else opening a new one. */
   handle(request: HttpRequest): HttpResponse {
-    const { prefix } = readRest("watch", request.queryFields());
+    const { prefix, name } = readRest("watch", request.queryFields());
+    const filter = { prefix, name };
     const headers = {
       "content-type": "text/event-stream",
       "cache-control": "no-store",
@@ -43,23 +44,23 @@ export class EventStreams {
     const last = request.headers.get("last-event-id");
     const [, streamId = "", seq] = /^([A-Za-z0-9_-]{1,64})\.(\d{1,15})$/.exec(last ?? "") ?? [];
     const known = this.#streams.get(streamId);
-    if (known?.canResume(access, prefix)) {
+    if (known?.canResume(access, filter)) {
       return { status: 200, headers, body: known.body({ access, seq: Number(seq) }) };
     }
-    const stream = this.#open(caller, prefix);
+    const stream = this.#open(caller, filter);
     // A client whose previous stream no longer exists has missed events and needs a resync.
     const from = { access, seq: last === null ? undefined : UNKNOWN_SEQ };
     return { status: 200, headers, body: stream.body(from) };
   }
 
-  #open(caller: Caller, prefix: string): EventStream {
+  #open(caller: Caller, filter: NameFilter): EventStream {
     const { account } = caller.access;
     const evicted = this.#pickEviction(account);
     const streamId = this.#context.newStreamId();
     const onEnd = () => {
       if (this.#streams.delete(streamId)) this.#quotas.add(account, -1);
     };
-    const stream = new EventStream(this.#context, { caller, streamId, prefix, onEnd });
+    const stream = new EventStream(this.#context, { caller, streamId, filter, onEnd });
     // Evict only after the watch succeeded, so that a rejected request cannot close another client's stream.
     evicted?.end();
     this.#streams.set(streamId, stream);
@@ -104,7 +105,7 @@ interface EventStreamOptions {
   readonly caller: Caller;
   /** Must be unguessable. */
   readonly streamId: string;
-  readonly prefix: string;
+  readonly filter: NameFilter;
   readonly onEnd: () => void;
 }
 
@@ -143,16 +144,16 @@ class EventStream implements SessionListener {
     const { sessions, batch } = context;
     const { access, client } = options.caller;
     const session = this.#session = sessions.open(this, client, { access, transport: "http" });
-    batch(() => session.execute({ id: WATCH, op: "watch", prefix: options.prefix }));
+    batch(() => session.execute({ id: WATCH, op: "watch", ...options.filter }));
     if (!this.#refusal) return;
     batch(() => this.#session?.end());
     throw this.#refusal;
   }
 
-  /** Whether a client with this access and prefix may resume the stream. */
-  canResume(access: Access, prefix: string): boolean {
-    return this.#options.prefix === prefix && this.caller.access.subject === access.subject &&
-      !denialOf(access, { op: "watch", prefix });
+  /** Whether a client with this access and filter may resume the stream. */
+  canResume(access: Access, filter: NameFilter): boolean {
+    return isSameFilter(this.#options.filter, filter) && this.caller.access.subject === access.subject &&
+      !denialOf(access, { op: "watch", ...filter });
   }
 
   get isAttached(): boolean {

@@ -8,6 +8,7 @@
  *
  * @module
  */
+import { DURATION_SYNTAX } from "../../../client/protocol/duration.ts";
 import { ERROR_CODES, type ErrorCode } from "../../../client/protocol/codes.ts";
 import { HISTORY_OUTCOMES } from "../../../client/protocol/history.ts";
 import {
@@ -169,7 +170,7 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
   operation("listJobs", "GET /v1/jobs", {
     summary: "List scheduled jobs",
     description: "Returns one page of jobs, each with its status and its last ten runs.",
-    parameters: ["prefix", "after"],
+    parameters: ["pattern", "prefix", "after"],
     response: "JobList",
     refusals: STORE,
   }),
@@ -227,7 +228,7 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
   operation("listNames", "GET /v1/names", {
     summary: "List locked names",
     description: "Returns one page of the names that have holders or waiters.",
-    parameters: ["prefix", "after", "limit"],
+    parameters: ["pattern", "prefix", "after", "limit"],
     response: "NameList",
     refusals: STORE,
   }),
@@ -307,7 +308,7 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
   operation("streamEvents", "GET /v1/events", {
     summary: "Stream lock events",
     description: "Sends lock events as Server-Sent Events. Use `Last-Event-ID` to resume after a disconnect.",
-    parameters: ["prefix", "lastEventId"],
+    parameters: ["pattern", "prefix", "lastEventId"],
   }),
   operation("getOpenApiDocument", "GET /v1/openapi.json", {
     summary: "Get the OpenAPI document",
@@ -435,8 +436,14 @@ const DURATION = { type: "integer", minimum: LIFE_MS_MIN, maximum: LIFE_MS_MAX, 
 /** Requests also accept a duration as a string with a unit. */
 const MS_OR_STRING = {
   type: ["integer", "string"],
-  pattern: "^\\d+(\\.\\d+)?(ms|s|m|h|d)$",
-  examples: [30_000, "30s"],
+  description: "Milliseconds, or a string with units. A number from 1 to 999 needs a unit.",
+  pattern: DURATION_SYNTAX.source,
+  examples: [30_000, "30s", "1h30m"],
+};
+const TIME_OR_AGE = {
+  ...MS_OR_STRING,
+  description: "Unix time in milliseconds, or a duration before now",
+  examples: [1_763_725_200_000, "1h30m"],
 };
 const EXPIRES_IN = {
   ...COUNT,
@@ -457,7 +464,8 @@ const REQUEST_TYPES: Schemas = {
     ...MS_OR_STRING,
     minimum: 0,
     maximum: WAIT_MS_MAX,
-    description: "Milliseconds to wait, up to the server's httpWaitMsMax. Default: 0 (try once).",
+    description:
+      `Time to wait, up to the server's httpWaitMsMax. Default: 0 (try once). ${MS_OR_STRING.description}`,
   },
   life: { ...DURATION, ...MS_OR_STRING, minimum: 1 },
   minimumHold: { ...DURATION, ...MS_OR_STRING, minimum: 0 },
@@ -520,9 +528,13 @@ const PARAMETERS = {
   lock: parameter("path", "lock", "The `lock` id from the acquire response"),
   name: { ...parameter("query", "name", "The lock name", ref("LockName")), required: true },
   prefix: parameter("query", "prefix", "Include only names with this prefix"),
-  pattern: parameter("query", "name", "A lock name, in which `*` matches any text", ref("LockName")),
-  since: parameter("query", "since", "The start of the time range, in Unix milliseconds", COUNT),
-  until: parameter("query", "until", "The end of the time range, in Unix milliseconds", COUNT),
+  pattern: parameter(
+    "query",
+    "name",
+    "A name pattern: `*` matches any text, `\\` makes the next character literal, and a trailing `/` means `/*`",
+  ),
+  since: parameter("query", "since", "The start of the time range", TIME_OR_AGE),
+  until: parameter("query", "until", "The end of the time range", TIME_OR_AGE),
   token: parameter("query", "token", "Only the holds with this fencing token", REQUEST_TYPES.id),
   client: parameter("query", "client", "Only clients whose `name@host` contains this text"),
   granted: parameter("query", "granted", "Only requests that were granted", BOOLEAN),

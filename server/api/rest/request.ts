@@ -5,8 +5,8 @@
  */
 import { Buffer, isUtf8 } from "node:buffer";
 import { isIPv4, isIPv6 } from "node:net";
-import { checkRequest, type Fields, isFields } from "../../../client/protocol/codec.ts";
-import { inMs } from "../../../client/protocol/duration.ts";
+import { checkRequest, type Fields, formatValue, isFields } from "../../../client/protocol/codec.ts";
+import { DURATION_FIELDS, durationMs, inMs } from "../../../client/protocol/duration.ts";
 import type { Checked, ClientProfile, Operation } from "../../../client/protocol/messages.ts";
 import { PROTOCOL_VERSION } from "../../../client/protocol/version.ts";
 import type { Denial } from "../../auth/permissions.ts";
@@ -321,7 +321,7 @@ export const NOT_IN_BODIES = ["id", "op", "lock", "yield", "key"];
  * ```ts
  * import { deepEqual } from "node:assert/strict";
  *
- * const { mode, wait } = readRest("convert", { mode: "shared", wait: 50 }, { lock: 1 });
+ * const { mode, wait } = readRest("convert", { mode: "shared", wait: "50ms" }, { lock: 1 });
  * deepEqual([mode, wait], ["PR", 50]);
  * ```
  */
@@ -329,9 +329,49 @@ export function readRest<O extends Operation>(op: O, fields: Fields, own: Fields
   for (const name of NOT_IN_BODIES) {
     if (Object.hasOwn(fields, name)) throw badRequest(`Unknown field "${name}".`);
   }
+  checkUnits(fields);
   const request = checkRequest({ ...inMs(fields, badRequest), ...own, id: 1, op });
   if ("fault" in request) throw new Refusal({ code: request.code, message: request.message });
   return request as unknown as Checked<O>;
+}
+
+/** Smaller numbers were probably meant as seconds. As a Unix time in milliseconds, 1e11 is in 1973. */
+const BARE_DURATION_MS_MIN = 1_000;
+const BARE_TIME_MS_MIN = 1e11;
+
+/** Rejects a duration such as `"ttl": 30`, whose lock would expire long before its holder expects [P-173]. */
+function checkUnits(fields: Fields): void {
+  for (const field of DURATION_FIELDS) {
+    const value = fields[field];
+    // `waited` is a measurement, which is usually a few milliseconds.
+    if (field === "waited" || typeof value !== "number" || value <= 0 || value >= BARE_DURATION_MS_MIN) {
+      continue;
+    }
+    throw badRequest(
+      `Invalid field "${field}": ${value} would mean ${value} milliseconds. ` +
+        `Numbers below ${BARE_DURATION_MS_MIN} need a unit: use "${value}s" or "${value}ms".`,
+    );
+  }
+}
+
+/**
+ * Copies `fields` with `since` and `until` in Unix milliseconds. A duration means that long before `nowMs`.
+ */
+export function withTimes(fields: Fields, nowMs: number): Fields {
+  const copy = { ...fields };
+  for (const field of ["since", "until"]) {
+    const value = fields[field];
+    if (value === undefined || value === 0 || (typeof value === "number" && value >= BARE_TIME_MS_MIN)) {
+      continue;
+    }
+    const agoMs = durationMs(String(value));
+    if (agoMs === undefined) {
+      const expected = 'a Unix time in milliseconds, or a duration before now such as "1h30m"';
+      throw badRequest(`Invalid field "${field}": expected ${expected}, got ${formatValue(value)}.`);
+    }
+    copy[field] = Math.max(0, Math.round(nowMs - agoMs));
+  }
+  return copy;
 }
 
 /** An acquire over HTTP. */

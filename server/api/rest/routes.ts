@@ -26,7 +26,14 @@ import { EventStreams } from "./events.ts";
 import { findById, leaseRoutes } from "./leases.ts";
 import { openApiDocument } from "./openapi.ts";
 import { badRequest, ownStatusOf, problemResponse } from "./problem.ts";
-import { authenticate, type HttpRequest, percentDecoded, readRest, type RequestHandler } from "./request.ts";
+import {
+  authenticate,
+  type HttpRequest,
+  percentDecoded,
+  readRest,
+  type RequestHandler,
+  withTimes,
+} from "./request.ts";
 import { type HttpResponse, json } from "./response.ts";
 import { terraformRoutes } from "../compat/terraform.ts";
 
@@ -187,12 +194,14 @@ function nameRoutes(context: HttpContext): Routes {
 }
 
 /** Routes for the history, scheduled jobs [H-47] [H-60] [H-61] and administration (section 4). */
-function callRoutes({ dispatcher, leases, statistics }: HttpContext): Routes {
+function callRoutes({ dispatcher, leases, sessions, statistics }: HttpContext): Routes {
   const call = (caller: Caller, op: Call["op"], fields: Fields, own?: Fields) =>
     dispatcher.call(caller, readRest(op, fields, own) as Call);
   /** Handles an operation whose fields are in the query. The `typed` ones are integers or booleans. */
-  const fromQuery = (op: Call["op"], ...typed: string[]): Handler => async (request) =>
-    json(await call(request.caller, op, request.queryFields(...typed)));
+  const fromQuery = (op: Call["op"], ...typed: string[]): Handler => async (request) => {
+    const nowMs = sessions.store.epochMs + sessions.clock.now();
+    return json(await call(request.caller, op, withTimes(request.queryFields(...typed), nowMs)));
+  };
   const fromBody = (op: Call["op"], status?: number): Handler => async (request) =>
     json(await call(request.caller, op, request.bodyFields()), status);
   const asHolder = (request: HttpRequest, op: Call["op"], lease: Lease) => {

@@ -537,7 +537,7 @@ testWithFixture("ls and who list holders and waiters", async ({ a, b, client, lo
   const held = await client.acquire("job", { reason: "because" });
   const waiting = lock(a, "-m", "PR", "--", "true");
   await eventually("the request is queued", async () => (await client.who("job")).waitingCount === 1);
-  for (const args of [["ls"], ["ls", "jo"], ["who", "job"]]) {
+  for (const args of [["ls"], ["ls", "jo*"], ["who", "job"]]) {
     deepEqual(await lines(a.webSocketUrl, ...args), ["NAME STATE MODE", "job held EX", "job waiting PR"]);
   }
   deepEqual(await lines(a.url, "ls", "other"), []);

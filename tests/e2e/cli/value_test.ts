@@ -128,7 +128,7 @@ Deno.test("every command has help, and usage errors are explained", async () => 
   match((await runCommand(nowhere, ["lokc"])).errors, /Unknown command "lokc"\. Did you mean lock\?\n/);
   match(
     (await runCommand(nowhere, ["break", "job"])).errors,
-    /Missing --token N\. Run "distrilock who job" to find the token\.\n/,
+    /Missing --reason TEXT, which is required for the audit log\.\n/,
   );
   match(
     (await runCommand(nowhere, ["ls", "--sever", "x"])).errors,

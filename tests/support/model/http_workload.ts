@@ -206,7 +206,7 @@ export class HttpClient {
 
   async #convert(lease: HttpLease, hold: Hold): Promise<void> {
     const { random } = this.#process;
-    const [mode, wait] = [random.pick(this.#options.modes), random.pick([0, 500])];
+    const [mode, wait] = [random.pick(this.#options.modes), random.pick([0, "500ms"])];
     const isUpgrade = hold.modes.every((from) =>
       MODES.some((other) => conflict(mode, other) && !conflict(from, other))
     );

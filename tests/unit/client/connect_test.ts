@@ -12,6 +12,9 @@ import { ConnectionError } from "../../../client/typescript/errors.ts";
 Deno.test("parseAddress fills in ports and paths", () => {
   for (
     const [text, href] of [
+      ["app3", "distrilock://app3:13123"],
+      [" localhost:1", "distrilock://localhost:1"],
+      ["[::1]:1", "distrilock://[::1]:1"],
       ["distrilock://app3", "distrilock://app3:13123"],
       ["distrilock://app3:1", "distrilock://app3:1"],
       ["distrilock://app3:1/", "distrilock://app3:1"],
@@ -28,8 +31,10 @@ Deno.test("parseAddress rejects invalid addresses", () => {
   for (
     const text of [
       "",
-      "app3",
-      "app3:13123",
+      "::1",
+      "app3:0",
+      "app3/path",
+      "me@app3",
       "http://app3",
       "distrilock:app3",
       "distrilock://",

@@ -121,7 +121,7 @@ Deno.test({
     const watch = await holder.watch("tab");
     const base = `http://${new URL(host.setting("websocket").url).host}`;
     await page.evaluate(`Promise.all([1, 2, 3].map(() => fetch("${base}/healthz").then((it) => it.text())))`);
-    const body = JSON.stringify({ name: "tab", wait: 50 });
+    const body = JSON.stringify({ name: "tab", wait: "50ms" });
     const post = JSON.stringify({ method: "POST", headers: { "content-type": "application/json" }, body });
     equal(await page.evaluate(`fetch("${base}/v1/locks", ${post}).then(({ status }) => status)`), 408);
     await lock.release();

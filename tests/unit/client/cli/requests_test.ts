@@ -6,7 +6,7 @@
 import { deepEqual, throws } from "node:assert/strict";
 import { ParsedArgs, UsageError } from "../../../../client/cli/command.ts";
 import { COMMANDS } from "../../../../client/cli/commands.ts";
-import { readBreak } from "../../../../client/cli/requests.ts";
+import { readBreak } from "../../../../client/cli/break.ts";
 
 const BREAK = COMMANDS.find(({ name }) => name === "break")!;
 
@@ -29,7 +29,7 @@ Deno.test("readBreak rejects invalid arguments", () => {
     const args of [
       [],
       ["--token", "1", ...reason],
-      ["a", ...reason],
+      ["a", "--token", "1", "--dry-run", ...reason],
       ["a", "--token", "1"],
       ["a", "--token", "1", "--reason", ""],
       ["a", "--token", "1", "--reason", "\n"],

@@ -48,7 +48,7 @@ class Fixture {
   begin(session: SessionId, prefix = ""): number {
     const id = ++this.#lastId;
     this.#labels.set(id, `${session}:${prefix}`);
-    this.watches.begin(session, id, prefix);
+    this.watches.begin(session, id, { prefix });
     equal(this.effects.pop(), `${session}:${prefix} watching`);
     return id;
   }
@@ -271,7 +271,7 @@ Deno.test("the indexes stay consistent and sequence numbers have no gaps", () =>
     const lastSeqByWatch = new Map<string, number>();
     for (const { what, session, id, prefix } of steps) {
       const ended: string[] = [];
-      if (what === "begin") watches.begin(session, id, prefix);
+      if (what === "begin") watches.begin(session, id, { prefix });
       else if (what === "end") watches.end(session, id) && ended.push(`${session}${id}`);
       else if (what === "endSession") {
         watches.endSession(session);
