@@ -30,6 +30,7 @@ const VERBS: Readonly<Partial<Record<Operation, string>>> = {
   who: "inspect",
   history: "read the history of",
   top: "read the history of",
+  overview: "read the history of",
   jobs: "list jobs",
   pauseJob: "pause job",
   resumeJob: "resume job",

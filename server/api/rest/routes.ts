@@ -102,6 +102,7 @@ const WITH_QUERY = [
   "/v1/events",
   "/v1/explain",
   "/v1/history",
+  "/v1/overview",
   "/v1/jobs",
   "/v1/jobs/pause",
   "/v1/jobs/resume",
@@ -213,6 +214,7 @@ function callRoutes({ dispatcher, leases, sessions, statistics }: HttpContext): 
   const typedInHistory = ["since", "until", "limit", "token", "granted", "notable"];
   return {
     "GET /v1/history": fromQuery("history", ...typedInHistory),
+    "GET /v1/overview": fromQuery("overview", ...typedInHistory),
     "GET /v1/top": fromQuery("top", ...typedInHistory),
     "POST /v1/locks/:lock/start": async (request) =>
       json(await asHolder(request, "startJob", findById(request, leases))),
