@@ -601,7 +601,7 @@ export class Service {
     const { connections } = this;
     const sample = () => ({
       locks: store.table.lockCount,
-      waiters: store.table.waiterCount,
+      waiters: store.table.waiterCount - store.table.standbyCount,
       grants: this.#locks.grants,
     });
     const app = createApp?.({

@@ -38,7 +38,7 @@ export interface ArgsSpec {
   readonly name: string;
   /**
    * Positional arguments in usage syntax: `[PATTERN]` is optional, `NAME…` repeats, `a|b` is a choice, and `--
-   * CMD` is a command to run. NAME and PATTERN are validated as a lock name and a name pattern.
+   * CMD` is a command to run. NAME and PATTERN are validated.
    */
   readonly operands: string;
   /** Excludes the help flags, which {@link optionsOf} adds. */

@@ -230,7 +230,9 @@ function failoverOptions(
   options: ClientOptions,
   internals: Partial<ConnectInternals>,
 ): FailoverOptions {
-  if (String(urls) === "") throw new RangeError("A server address is required, such as host:13123.");
+  if (String(urls) === "") {
+    throw new RangeError("A server address is required, such as distrilock://host:13123.");
+  }
   const servers = [urls].flat().flatMap<string | URL>((url) => typeof url === "string" ? url.split(",") : url)
     .map(parseAddress);
   // Browsers have no `process`, and polyfills may report a pid of 0.

@@ -215,6 +215,18 @@ export class LockTable {
     for (const { requests } of this.sessions.values()) yield* requests.values();
   }
 
+  /** The number of waiters that are standbys for a leader, or wait for another client's run of a job. */
+  get standbyCount(): number {
+    let count = 0;
+    for (const { waiterCount, requests } of this.sessions.values()) {
+      if (waiterCount === 0) continue;
+      for (const { state, kind } of requests.values()) {
+        if (state === "waiting" && (kind === "leader" || kind === "job")) count++;
+      }
+    }
+    return count;
+  }
+
   /** The number of waiting acquires and conversions. */
   get waiterCount(): number {
     let count = 0;

@@ -13,7 +13,7 @@ export const STATISTICS_SAMPLES_MAX = 120;
 export interface StatisticsSample {
   /** Number of locks. */
   readonly locks: number;
-  /** Number of waiting requests. */
+  /** Number of waiting requests, without standbys. */
   readonly waiters: number;
   /** Number of grants since the start. */
   readonly grants: number;
@@ -37,11 +37,17 @@ export class Statistics implements Disposable {
     return this.#samples;
   }
 
-  sample(): void {
+  /** The interval that has not ended yet. */
+  get current(): StatisticsSample {
     const { locks, waiters, grants } = this.#read();
-    this.#samples.push({ locks, waiters, grants: grants - this.#grants });
+    return { locks, waiters, grants: grants - this.#grants };
+  }
+
+  sample(): void {
+    const { current } = this;
+    this.#samples.push(current);
     if (this.#samples.length > STATISTICS_SAMPLES_MAX) this.#samples.shift();
-    this.#grants = grants;
+    this.#grants += current.grants;
   }
 
   [Symbol.dispose](): void {

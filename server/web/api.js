@@ -5,6 +5,7 @@
  */
 /** @import { DaemonStatus, ErrorBody, Health, Job, Party } from "../../client/protocol/messages.ts" */
 /** @import { HistoryPage, SessionState, NameReport, TopPage } from "../../client/protocol/messages.ts" */
+/** @import { HistoryOverview } from "../../client/protocol/messages.ts" */
 /** @import { NamePage, NameQuery } from "./board.js" */
 
 /** @typedef {Readonly<{ locks: number, waiters: number, grants: number }>} StatisticsSample */
@@ -12,6 +13,7 @@
  * @typedef {object} DaemonStatistics Statistics for the last ten minutes, oldest first.
  * @property {number} step Duration of one sample in milliseconds.
  * @property {readonly StatisticsSample[]} samples
+ * @property {StatisticsSample} current The interval that has not ended yet.
  */
 
 const REQUEST_TIMEOUT_MS = 10_000;
@@ -108,6 +110,14 @@ export class Api {
    */
   async top(query) {
     return await this.#request("v1/top", { query });
+  }
+
+  /**
+   * @param {Readonly<Record<string, string | number>>} query
+   * @returns {Promise<HistoryOverview>}
+   */
+  async overview(query) {
+    return await this.#request("v1/overview", { query });
   }
 
   /**

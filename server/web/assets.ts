@@ -23,6 +23,7 @@ import jobs from "./jobs.js" with { type: "text" };
 import tables from "./tables.js" with { type: "text" };
 import namePanel from "./name_panel.js" with { type: "text" };
 import numbers from "./numbers.js" with { type: "text" };
+import overview from "./overview.js" with { type: "text" };
 import summary from "./summary.js" with { type: "text" };
 import format from "./format.js" with { type: "text" };
 import icon from "./icon.svg" with { type: "text" };
@@ -65,6 +66,7 @@ export const ASSETS: ReadonlyMap<string, Asset> = new Map([
   asset("/web/tables.js", tables),
   asset("/web/name_panel.js", namePanel),
   asset("/web/numbers.js", numbers),
+  asset("/web/overview.js", overview),
   asset("/web/pattern.js", pattern),
   asset("/web/summary.js", summary),
   asset("/web/format.js", format),

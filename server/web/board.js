@@ -10,6 +10,7 @@
  */
 /** @import { EventName, NameReport, NameState, Party } from "../../client/protocol/messages.ts" */
 /** @import { Mode } from "../../client/protocol/modes.ts" */
+import { isStandby } from "./format.js";
 
 /**
  * @typedef {object} Entry One name.
@@ -43,7 +44,7 @@ export class Board {
   #stale = new Set();
   /** @type {string[] | undefined} */
   #sorted;
-  /** The total numbers of holders and waiters across all names. */
+  /** The total numbers of holders and waiters across all names, without standbys. */
   heldCount = 0;
   waitingCount = 0;
   /** Changes with every update. */
@@ -60,7 +61,7 @@ export class Board {
   }
 
   /**
-   * Returns the entries that have waiters, counting pending conversions as waiters. The daemon does not
+   * Returns the entries that have waiters, counting pending conversions but not standbys. The daemon does not
    * report when a conversion started, so its wait is measured from the first call that sees it.
    *
    * @param {number} now
@@ -78,8 +79,8 @@ export class Board {
         this.#conversions.set(key, since);
         return { ...party, since };
       });
-      const waitingCount = entry.waitingCount + conversions.length;
-      return { ...entry, waiting: [...conversions, ...entry.waiting], waitingCount };
+      const { waiting, count } = contendersOf(entry);
+      return { ...entry, waiting: [...conversions, ...waiting], waitingCount: count + conversions.length };
     });
   }
 
@@ -243,9 +244,9 @@ export class Board {
    * @param {Entry} entry
    * @param {1 | -1} sign
    */
-  #count({ heldCount, waitingCount }, sign) {
-    this.heldCount += sign * heldCount;
-    this.waitingCount += sign * waitingCount;
+  #count(entry, sign) {
+    this.heldCount += sign * entry.heldCount;
+    this.waitingCount += sign * contendersOf(entry).count;
   }
 
   /** @param {Entry} entry */
@@ -259,6 +260,16 @@ export class Board {
     this.#stale.delete(name);
     this.#sorted = undefined;
   }
+}
+
+/**
+ * Returns the waiters of a name that are not standbys. `count` includes those that the daemon did not list.
+ *
+ * @param {Readonly<Entry>} entry
+ */
+export function contendersOf(entry) {
+  const waiting = entry.waiting.filter((party) => !isStandby(party));
+  return { waiting, count: waiting.length + entry.waitingCount - entry.waiting.length };
 }
 
 /** @param {Pick<Party, "session" | "request">} party */

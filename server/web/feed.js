@@ -8,8 +8,8 @@
 /** @import { Api } from "./api.js" */
 /** @import { Board, BoardEvent } from "./board.js" */
 import { byId, element, nameButton, setText } from "./element.js";
-import { isFailure, outcomeText } from "./history_text.js";
-import { clockTime, nameOf, searchMatcher } from "./format.js";
+import { isFailure, isLoss, outcomeText } from "./history_text.js";
+import { clockTime, isStandby, nameOf, searchMatcher } from "./format.js";
 
 /** The maximum number of lines kept, and added per render. Excess events are only counted. */
 const LINES_MAX = 100;
@@ -134,6 +134,7 @@ export class Feed {
   #line({ event, name, party, reason }, atMs) {
     const because = reason === undefined ? null : element("bdi", { class: "hint" }, ` (${reason})`);
     const isConversion = party.token !== undefined && (event === "waiting" || event === "gave-up");
+    const verb = event === "waiting" && isStandby(party) ? "is standing by for" : VERBS[event] ?? event;
     return element(
       "li",
       { "data-event": event },
@@ -143,7 +144,7 @@ export class Feed {
         "p",
         {},
         element("bdi", { class: "who" }, nameOf(party)),
-        ` ${VERBS[event] ?? event} ${isConversion ? "a conversion of " : ""}`,
+        ` ${verb} ${isConversion ? "a conversion of " : ""}`,
         nameButton(name, this.#onOpen),
         because,
       ),
@@ -161,9 +162,8 @@ function endOf(entry) {
   const { name, session, request, mode, client = {}, ended, outcome } = entry;
   if (ended === undefined || outcome === "converted") return [];
   const party = { session, request, mode, client, since: ended };
-  return [
-    isFailure(entry)
-      ? { event: "lost", name, party, reason: outcomeText(entry) }
-      : { event: "released", name, party },
-  ];
+  if (!isFailure(entry)) return [{ event: "released", name, party }];
+  // It is not known whether an interrupted hold was lost or released.
+  if (outcome === "unknown" || outcome === "server-stopped") return [];
+  return [{ event: isLoss(entry) ? "lost" : "released", name, party, reason: outcomeText(entry) }];
 }

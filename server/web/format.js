@@ -107,6 +107,29 @@ export function locationOf({ client }) {
 }
 
 /**
+ * Whether a waiter is a standby for a leader, or waits for another host's run of a job. Such a wait is healthy
+ * however long it takes.
+ *
+ * @param {Pick<HistoryEntry, "kind">} waiter
+ */
+export function isStandby({ kind }) {
+  return kind === "leader" || kind === "job";
+}
+
+/**
+ * Describes a lock that is not an ordinary one: `leader`, or `lease, created by api at web1`.
+ *
+ * @param {Pick<HistoryEntry, "kind" | "session" | "creator"> & Pick<Party, "usedAt">} party
+ */
+export function kindText({ kind, session, creator, usedAt }) {
+  return [
+    kind,
+    usedAt !== undefined && `last used at ${clockTime(usedAt)}`,
+    creator && `created by ${nameAndHostOf({ session, client: creator })}`,
+  ].filter(Boolean).join(", ");
+}
+
+/**
  * Returns when a lock or wait expires, with an explanatory suffix, or undefined if it has no expiry.
  *
  * @param {Pick<Party, "expires" | "atMaxHold" | "detachedUntil">} party
@@ -138,8 +161,8 @@ export function labelsOf({ labels = {} }) {
 }
 
 /**
- * Returns a test for the text in the search box. A pattern selects names, as in the CLI. Plain text matches if
- * each of its words occurs in the name or in the details of its holders and waiters.
+ * Returns a test for the text in the search box. A pattern selects names, as in the CLI. Plain text matches
+ * if each of its words occurs in the name or in the details of its holders and waiters.
  *
  * @param {string} search
  * @returns {(name: string, parties: readonly Party[]) => boolean}

@@ -1,28 +1,36 @@
 /**
- * The History view: a timeline, the most contended locks, and the entries as a table. The URL holds the whole
- * query. The view loads when the query changes and does not poll, so nothing moves while you read.
+ * The History view: a timeline or an overview, the most contended locks, and the entries as a table. The URL
+ * holds the whole query. The view loads when the query changes and does not poll, so nothing moves while you
+ * read.
  *
  * @module
  */
 /** @import { HistoryEntry, HistoryPage, NameRanking, TopPage } from "../../client/protocol/messages.ts" */
+/** @import { HistoryOverview } from "../../client/protocol/messages.ts" */
 /** @import { Api } from "./api.js" */
 /** @import { RouteChange } from "./route.js" */
 /** @import { TimeRange } from "./timeline.js" */
 import { ApiError } from "./api.js";
 import { bindCopyButton, byId, element, setText } from "./element.js";
-import { dateAndTime, elapsed, isFailure, outcomeText, waitText } from "./history_text.js";
+import { dateAndTime, elapsed, isFailure, isLoss, outcomeText, waitText } from "./history_text.js";
 import { escapeName } from "./pattern.js";
 import { currentRoute, fragmentOf } from "./route.js";
 import { Timeline } from "./timeline.js";
-import { clockTime, formatCount, locationOf, nameOf, plural } from "./format.js";
+import { clockTime, formatCount, kindText, locationOf, nameOf, plural } from "./format.js";
 
 /** @type {Readonly<Record<string, number>>} */
 const RANGES_MS = { "5m": 300_000, "1h": 3_600_000, "6h": 21_600_000, "24h": 86_400_000, "7d": 604_800_000 };
 const HOUR_MS = 3_600_000;
 const DEFAULT_RANGE = "24h";
-const ENTRIES_MAX = 1_000;
+/** How many entries a timeline can show. */
+const ENTRIES_MAX = 500;
+/** The shortest interval of an overview, which therefore cannot divide such a range. */
+const STEP_MS_MIN = 1_000;
+const COLUMN_PX_MIN = 7;
+/** The width below which the style sheet has its layout for phones. */
+const PHONE = "(max-width: 48rem)";
 const TOP_NAMES_MAX = 10;
-const ROWS_PER_PAGE = 50;
+const ROWS_PER_PAGE = 20;
 /** The space beside the first and the last entry, as a fraction of the timeline. */
 const MARGIN_FRACTION = 0.03;
 
@@ -40,7 +48,7 @@ export class HistoryView {
   #more = byId("entry-more", HTMLElement);
   /** The range of the timeline. @type {TimeRange} */
   #range = { from: 0, to: 0 };
-  /** The entries that are not in the table yet, latest first. @type {HistoryEntry[]} */
+  /** The entries that are not in the table yet. @type {HistoryEntry[]} */
   #unlisted = [];
   /** Counts the loads, so that a slow response cannot replace a later one. */
   #loads = 0;
@@ -80,9 +88,11 @@ export class HistoryView {
     try {
       const query = { since: this.#now() - HOUR_MS, notable: "true", granted: "true", limit: ENTRIES_MAX };
       const { entries, periods, more } = await this.#api.history(query);
-      const lossCount = entries.filter(isFailure).length;
+      const lossCount = entries.filter(isLoss).length;
+      // The server returns losses and failed jobs first, so any other entry shows that none was left out.
+      const isPartial = more && entries.every(isFailure);
       const parts = [
-        lossCount > 0 && `${more ? "at least " : ""}${plural(lossCount, "lock")} lost or interrupted`,
+        lossCount > 0 && `${isPartial ? "at least " : ""}${plural(lossCount, "lock")} lost`,
         periods.some(({ state }) => state === "crashed") && "a server crashed",
       ].filter(Boolean);
       setText(byId("recent-text", HTMLElement), `In the last hour: ${parts.join(", and ")}.`);
@@ -98,13 +108,34 @@ export class HistoryView {
     const load = ++this.#loads;
     const { range, isRelative, name, token, notable } = this.#readRoute();
     const query = { name, since: range.from, until: isRelative ? "" : range.to };
+    const entryQuery = { ...query, token, client: this.#client.value, limit: ENTRIES_MAX };
     this.#results.setAttribute("aria-busy", "true");
     try {
       const [page, top] = await Promise.all([
-        this.#loadEntries({ ...query, token, client: this.#client.value }, notable),
+        this.#api.history({ ...entryQuery, notable: String(notable) }),
         this.#api.top({ ...query, limit: TOP_NAMES_MAX }),
       ]);
-      if (load === this.#loads) this.#show(page, top, isRelative ? fitRange(range, page) : range);
+      const limit = Math.floor(document.body.clientWidth / COLUMN_PX_MIN);
+      const [overview, notablePage] = await Promise.all([
+        !this.#isFiltered && needsOverview(page, range) ? this.#api.overview({ ...query, limit }) : undefined,
+        page.more && !notable ? this.#api.history({ ...entryQuery, notable: "true" }) : page,
+      ]);
+      if (load !== this.#loads) return;
+      // Losses must not drop out of view when there are too many entries.
+      const losses = page.more || notable ? notablePage.entries.filter(isLoss) : [];
+      const others = losses.length > 0 ? page.entries.filter((entry) => !isLoss(entry)) : page.entries;
+      const entries = [...others, ...losses];
+      this.#showChart(
+        { ...page, entries },
+        overview,
+        isRelative && !overview ? fitRange(range, page) : range,
+      );
+      this.#showTables({ ...page, entries }, top, losses.length > 0);
+      // On a phone, the tables would be many times as long as the overview.
+      const isCompact = overview !== undefined && matchMedia(PHONE).matches;
+      byId("top-card", HTMLDetailsElement).open = !isCompact;
+      byId("entry-card", HTMLDetailsElement).open = !isCompact || notable;
+      showNotes(this.#notesOn(page, overview), [...page.gaps, ...top.gaps]);
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
       if (load !== this.#loads) return;
@@ -161,65 +192,57 @@ export class HistoryView {
     else location.hash = fragment;
   }
 
-  /**
-   * Loads the latest entries. If there are too many, adds the notable ones from the time before them.
-   *
-   * @param {RouteChange} query
-   * @param {boolean} notable
-   * @returns {Promise<HistoryPage>}
-   */
-  async #loadEntries(query, notable) {
-    const page = await this.#api.history({ ...query, limit: ENTRIES_MAX, notable: String(notable) });
-    if (!page.more) return page;
-    if (notable) return withGap(page, "There are too many entries to show. Zoom in, or enter a name.");
-    const start = page.entries[0]?.requested ?? 0;
-    const earlier = await this.#loadEntries(query, true);
-    const { gaps } = withGap(
-      { ...page, gaps: earlier.gaps },
-      "Only slow and failed requests are shown. Zoom in to see all.",
-    );
-    return {
-      ...page,
-      gaps,
-      entries: [...earlier.entries.filter(({ requested }) => requested < start), ...page.entries],
-    };
+  /** The ranking and the overview cover all clients and tokens, so they would contradict such a filter. */
+  get #isFiltered() {
+    return this.#token.value + this.#client.value !== "";
   }
 
   /**
    * @param {HistoryPage} page
-   * @param {TopPage} top
+   * @param {HistoryOverview | undefined} overview
+   */
+  #notesOn({ entries, more }, overview) {
+    if (entries.length === 0) return ["No holds or waits match. Use * in the name to match any text."];
+    if (more && !overview) {
+      return ["Only losses and the latest requests are shown. Narrow the query for others."];
+    }
+    if (this.#token.value === "") return [];
+    return ["Each name has its own tokens. Click a name below to see who held it before and after."];
+  }
+
+  /**
+   * @param {HistoryPage} page
+   * @param {HistoryOverview | undefined} overview
    * @param {TimeRange} range
    */
-  #show({ entries, periods, gaps }, top, range) {
+  #showChart({ entries, periods: allPeriods, gaps }, overview, range) {
     this.#range = range;
     this.#results.hidden = entries.length === 0;
     this.#results.removeAttribute("aria-busy");
-    const distinctGaps = new Map([...gaps, ...top.gaps].map((gap) => [`${gap.from} ${gap.message}`, gap]));
-    const notes = [...distinctGaps.values()].map(({ from, to, message }) =>
-      `Incomplete ${from === 0 ? "before" : `from ${dateAndTime(from)} to`} ${dateAndTime(to)}: ${message}`
-    );
-    if (this.#token.value !== "" && entries.length > 0) {
-      notes.unshift("Each name has its own tokens. Click a name below to see who held it before and after.");
-    }
-    // The ranking covers all clients and tokens, so it would contradict the other results.
-    byId("top-card", HTMLElement).hidden = this.#token.value + this.#client.value !== "";
-    showNotes(
-      entries.length === 0
-        ? ["No holds or waits match. Use * in the name to match any text.", ...notes]
-        : notes,
-    );
     const { timeZone } = Intl.DateTimeFormat().resolvedOptions();
+    setText(byId("timeline-kind", HTMLElement), overview ? "Overview" : "Timeline");
     setText(
       byId("timeline-range", HTMLElement),
       `${dateAndTime(range.from)} to ${dateAndTime(range.to)}, ${timeZone}`,
     );
-    const visible = periods.filter(({ from, to }) => to >= range.from && from <= range.to);
-    this.#timeline.show(entries, visible, range);
-    byId("timeline-outages", HTMLElement).replaceChildren(...outageItems(visible));
+    const periods = allPeriods.filter(({ from, to }) => to >= range.from && from <= range.to);
+    if (overview) this.#timeline.showOverview(overview, range);
+    else this.#timeline.show(entries.toSorted((a, b) => a.requested - b.requested), { periods, gaps }, range);
+    byId("timeline-outages", HTMLElement).replaceChildren(...folded(outageTexts(periods), "server change"));
+  }
+
+  /**
+   * @param {HistoryPage} page Its last entry is listed first.
+   * @param {TopPage} top
+   * @param {boolean} hasLossesFirst
+   */
+  #showTables({ entries, more }, top, hasLossesFirst) {
+    byId("top-card", HTMLElement).hidden = this.#isFiltered;
     byId("top-rows", HTMLElement).replaceChildren();
     appendRows("top-rows", top.names.map(topRow));
     this.#unlisted = entries.toReversed();
-    setText(byId("entry-count", HTMLElement), formatCount(entries.length));
+    const count = `${formatCount(entries.length)}${more ? "+" : ""}`;
+    setText(byId("entry-count", HTMLElement), hasLossesFirst ? `${count}, losses first` : count);
     byId("entry-rows", HTMLElement).replaceChildren();
     this.#listMore();
   }
@@ -240,13 +263,15 @@ function routeOf({ from, to }) {
 }
 
 /**
- * Notes that a page lacks entries before its first one.
+ * Whether a range has too many entries for a timeline, and zooming in would help. It would not if most of the
+ * entries are long holds from before the range.
  *
  * @param {HistoryPage} page
- * @param {string} message
+ * @param {TimeRange} range
  */
-function withGap(page, message) {
-  return { ...page, gaps: [...page.gaps, { from: 0, to: page.entries[0]?.requested ?? 0, message }] };
+function needsOverview({ entries, more }, { from, to }) {
+  const newCount = entries.filter(({ requested }) => requested >= from).length;
+  return more && to - from > STEP_MS_MIN && newCount > entries.length / 2;
 }
 
 /**
@@ -278,43 +303,65 @@ function appendRows(id, rows) {
   body.append(...rows);
 }
 
-/** @param {readonly string[]} notes */
-function showNotes(notes) {
-  byId("history-notes", HTMLElement).replaceChildren(...notes.map((note) => element("p", {}, note)));
+/**
+ * @param {readonly string[]} notes
+ * @param {HistoryPage["gaps"]} gaps
+ */
+function showNotes(notes, gaps = []) {
+  const distinctGaps = new Map(gaps.map((gap) => [`${gap.from} ${gap.message}`, gap]));
+  const gapTexts = [...distinctGaps.values()].map(({ from, to, message }) =>
+    `Incomplete ${from === 0 ? "before" : `from ${dateAndTime(from)} to`} ${dateAndTime(to)}: ${message}`
+  );
+  byId("history-notes", HTMLElement).replaceChildren(
+    ...notes.map((note) => element("p", {}, note)),
+    ...folded(gapTexts, "incomplete period"),
+  );
+}
+
+/**
+ * Renders texts as paragraphs, behind their count if there are several.
+ *
+ * @param {readonly string[]} texts
+ * @param {string} noun
+ */
+function folded(texts, noun) {
+  const paragraphs = texts.map((text) => element("p", {}, text));
+  if (texts.length <= 1) return paragraphs;
+  return [element("details", {}, element("summary", {}, plural(texts.length, noun)), ...paragraphs)];
 }
 
 /** @param {HistoryPage["periods"]} periods */
-function outageItems(periods) {
+function outageTexts(periods) {
   return periods.flatMap(({ server, to, state }, index) => {
     const next = periods[index + 1];
     if (!next) return [];
-    const end = state === "crashed" ? "crashed shortly after" : "stopped serving at";
+    const end = state === "crashed" ? "crashed or was replaced shortly after" : "stopped serving at";
     const before = state === "unknown" ? "" : `Server ${server} ${end} ${dateAndTime(to)}. `;
-    return [
-      element("li", {}, `${before}Server ${next.server} started serving at ${dateAndTime(next.from)}.`),
-    ];
+    return [`${before}Server ${next.server} started serving at ${dateAndTime(next.from)}.`];
   });
 }
 
 /**
  * @param {string} text
  * @param {string} pattern What the link selects.
+ * @param {string | undefined} kind
  */
-function nameCell(text, pattern) {
+function nameCell(text, pattern, kind) {
   return element(
     "th",
     { scope: "row" },
     element("a", { class: "mono", href: fragmentOf({ name: pattern, token: "" }) }, text),
+    kind ? element("bdi", { class: "hint" }, kind) : null,
   );
 }
 
 /** @param {NameRanking} row */
-function topRow({ name, waited, longestWait, grants, failed, losses, longestHold }) {
+function topRow({ name, kind, waited, longestWait, grants, failed, losses, longestHold }) {
   const cell = (/** @type {string} */ text, isBad = false) => element("td", { class: isBad && "bad" }, text);
   return element(
     "tr",
     {},
-    nameCell(name, name),
+    nameCell(name, name, kind),
     cell(elapsed(waited)),
     cell(elapsed(longestWait)),
     cell(formatCount(grants)),
@@ -336,7 +383,7 @@ function entryRow(entry) {
     "tr",
     {},
     element("td", { class: "time" }, time, hint(date)),
-    nameCell(name, escapeName(name)),
+    nameCell(name, escapeName(name), kindText(entry)),
     element("td", {}, element("bdi", { class: "who" }, nameOf(entry)), hint(locationOf(entry))),
     element("td", {}, reason),
     element("td", {}, waitText(entry)),

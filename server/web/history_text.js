@@ -5,7 +5,7 @@
  */
 /** @import { HISTORY_OUTCOMES } from "../../client/protocol/history.ts" */
 /** @import { HistoryEntry } from "../../client/protocol/messages.ts" */
-import { clockTime, duration, nameAndHostOf } from "./format.js";
+import { clockTime, duration, isStandby, kindText, nameAndHostOf } from "./format.js";
 
 /** The type keeps these texts equal to the CLI's. @type {typeof HISTORY_OUTCOMES} */
 const OUTCOMES = {
@@ -14,28 +14,54 @@ const OUTCOMES = {
   "released": "released",
   "converted": "converted",
   "closed": "session closed",
+  "elapsed": "minimum hold elapsed",
   "expired": "expired",
-  "max-hold": "exceeded maxHold",
-  "died": "client died",
+  "max-hold": "timed out at maxHold",
+  "silent": "client went silent",
+  "disconnected": "client disconnected",
   "broken": "broken",
   "kicked": "session terminated",
+  "revoked": "revoked",
   "server-stopped": "server stopped",
+  "unknown": "unknown after a server failure",
   "busy": "busy",
   "timed-out": "timed out",
   "deadlock": "deadlock",
   "cancelled": "cancelled",
-  "superseded": "superseded",
+  "replaced": "replaced",
   "failed": "failed",
 };
-const HARMLESS = ["held", "waiting", "released", "converted", "closed", "busy", "cancelled", "superseded"];
+const HARMLESS = [
+  "held",
+  "waiting",
+  "released",
+  "converted",
+  "closed",
+  "elapsed",
+  "busy",
+  "cancelled",
+  "replaced",
+];
+/** A test keeps these equal to the protocol's `LOSS_OUTCOMES`. */
+const LOSSES = ["expired", "max-hold", "silent", "disconnected", "broken", "kicked", "revoked"];
 
 /**
- * Whether a holder lost its lock, or a wait failed.
+ * Whether a holder lost its lock.
  *
- * @param {HistoryEntry} entry
+ * @param {Pick<HistoryEntry, "granted" | "outcome">} entry
  */
-export function isFailure({ outcome }) {
-  return !HARMLESS.includes(outcome);
+export function isLoss({ granted, outcome }) {
+  return granted !== undefined && LOSSES.includes(outcome);
+}
+
+/**
+ * Whether a hold, a job or a wait ended badly, or was interrupted. A standby may leave in any way.
+ *
+ * @param {Pick<HistoryEntry, "granted" | "outcome" | "kind">} entry
+ */
+export function isFailure(entry) {
+  if (entry.granted === undefined && isStandby(entry)) return false;
+  return !HARMLESS.includes(entry.outcome);
 }
 
 /** @param {HistoryEntry} entry */
@@ -49,7 +75,9 @@ export function outcomeText({ outcome, by, why, kept }) {
  *
  * @param {HistoryEntry} entry
  */
-export function waitText({ name, waited, behind }) {
+export function waitText(entry) {
+  const { name, waited, behind } = entry;
+  if (behind && isStandby(entry)) return `${elapsed(waited)} as a standby`;
   if (!behind) return waited > 0 ? elapsed(waited) : "";
   return `${elapsed(waited)}, first behind ${nameAndHostOf(behind)}${
     behind.name === name ? "" : ` on ${behind.name}`
@@ -65,6 +93,7 @@ export function entryText(entry) {
   const { reason, held, token, ended } = entry;
   return [
     `${nameAndHostOf(entry)}${reason === undefined ? "" : ` (${reason})`}`,
+    kindText(entry),
     waitText(entry) && `waited ${waitText(entry)}`,
     held !== undefined && `held ${elapsed(held)} with token ${token}`,
     `${outcomeText(entry)}${ended === undefined ? "" : ` at ${dateAndTime(ended)}`}`,

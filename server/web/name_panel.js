@@ -15,6 +15,8 @@ import {
   clockTime,
   duration,
   expiryOf,
+  isStandby,
+  kindText,
   labelsOf,
   locationOf,
   MODE_MEANINGS,
@@ -148,6 +150,7 @@ export class NamePanel {
         ),
       );
     }
+    const waiters = plural(waitingCount, waiting.every(isStandby) ? "standby" : "request");
     const heldHeading = heldCount > held.length ? `Held: ${held.length} shown of ${heldCount}` : "Held";
     return [
       element("h3", {}, slots === undefined ? heldHeading : `Held: ${heldCount} of ${slots} slots`),
@@ -156,11 +159,7 @@ export class NamePanel {
       ...paths.map((party) =>
         element("article", { class: "lock" }, element("p", {}, party.path ?? name), ...partyDetails(party))
       ),
-      element(
-        "h3",
-        {},
-        waitingCount === 0 ? "Waiting" : `Waiting: ${plural(waitingCount, "request")}, in queue order`,
-      ),
+      element("h3", {}, waitingCount === 0 ? "Waiting" : `Waiting: ${waiters}, in queue order`),
       waiting.length === 0 ? element("p", { class: "empty" }, "No waiters.") : element(
         "ol",
         { class: "queue" },
@@ -206,6 +205,7 @@ function partyDetails(party) {
     ],
     ["Since", element("span", {}, `${clockTime(since)}, for `, element("time", { "data-since": since }))],
   ];
+  if (party.kind) details.unshift(["Kind", kindText(party)]);
   if (slot !== undefined) details.push(["Slot", `${slot}`]);
   if (expiry) {
     details.push([

@@ -29,13 +29,14 @@ export class Numbers {
    * @param {DaemonStatistics | undefined} statistics Undefined without the monitor permission.
    */
   show(counts, statistics) {
-    const { samples = [], step = MINUTE_MS } = statistics ?? {};
+    const samples = statistics ? [...statistics.samples, statistics.current] : [];
+    const step = statistics?.step ?? MINUTE_MS;
     const perMinute = samples.map((_, index) => {
       const minute = samples.slice(Math.max(0, index + 1 - Math.round(MINUTE_MS / step)), index + 1);
       return minute.reduce((sum, { grants }) => sum + grants, 0);
     });
-    if (statistics) {
-      setText(byId("numbers-title", HTMLElement), `Last ${shortDuration(samples.length * step)}`);
+    if (statistics?.samples.length) {
+      setText(byId("numbers-title", HTMLElement), `Last ${shortDuration(statistics.samples.length * step)}`);
     }
     this.#held.show(counts?.held, samples.map(({ locks }) => locks));
     this.#waiting.show(counts?.waiting, samples.map(({ waiters }) => waiters));

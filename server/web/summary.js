@@ -14,6 +14,7 @@ import {
   duration,
   expiryOf,
   formatCount,
+  kindText,
   locationOf,
   nameAndHostOf,
   nameOf,
@@ -164,7 +165,7 @@ export class BlockerSummary {
       const { since, keptUntil, reason, labels = {} } = holder;
       const expiry = expiryOf(holder);
       const until = keptUntil && `at least ${clockTime(keptUntil)}, even if released`;
-      const details = { until, reason, host: locationOf(holder) };
+      const details = { kind: kindText(holder), until, reason, host: locationOf(holder) };
       facts.push(["since", [clockTime(since), ", ", element("time", { "data-since": since }), " ago"]]);
       if (expiry) facts.push(["expires", ["in ", element("time", { "data-until": expiry.at }), expiry.why]]);
       for (const [term, text] of [...Object.entries(details), ...Object.entries(labels)]) {

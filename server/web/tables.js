@@ -8,6 +8,7 @@
 /** @import { Api } from "./api.js" */
 /** @import { Board, Entry } from "./board.js" */
 import { ApiError } from "./api.js";
+import { contendersOf } from "./board.js";
 import { byId, element, nameButton, reconcileChildren, setText } from "./element.js";
 import {
   duration,
@@ -16,6 +17,7 @@ import {
   MODE_MEANINGS,
   modeOf,
   nameOf,
+  plural,
   searchMatcher,
   sentence,
   shortDuration,
@@ -26,8 +28,11 @@ const ORDERS = Object.freeze({
   name: () => 0,
   holder: (/** @type {Entry} */ a, /** @type {Entry} */ b) => compare(holderOf(a), holderOf(b)),
   age: (/** @type {Entry} */ a, /** @type {Entry} */ b) => sinceOf(a.held) - sinceOf(b.held),
-  waiting: (/** @type {Entry} */ a, /** @type {Entry} */ b) =>
-    b.waitingCount - a.waitingCount || sinceOf(a.waiting) - sinceOf(b.waiting),
+  waiting: (/** @type {Entry} */ a, /** @type {Entry} */ b) => {
+    const [first, second] = [contendersOf(a), contendersOf(b)];
+    return second.count - first.count || sinceOf(first.waiting) - sinceOf(second.waiting) ||
+      b.waitingCount - a.waitingCount;
+  },
 });
 
 /** The lock table, with one row per name. By default, names with the most waiters come first. */
@@ -153,6 +158,7 @@ export class LockTable {
 
 class LockRow {
   element;
+  #kind = element("span", { class: "tag" });
   #mode = element("span", { class: "mode" });
   #holder = element("bdi", { class: "who" });
   #location = element("bdi", { class: "hint" });
@@ -160,6 +166,7 @@ class LockRow {
   #reason = element("bdi");
   #age = element("span", { class: "num" });
   #waiting = element("span", { class: "num" });
+  #standbys = element("span", { class: "standbys" });
 
   /**
    * @param {string} name
@@ -169,14 +176,14 @@ class LockRow {
     this.element = element(
       "tr",
       { role: "row" },
-      element("th", { role: "rowheader", scope: "row" }, nameButton(name, onOpen)),
+      element("th", { role: "rowheader", scope: "row" }, nameButton(name, onOpen), this.#kind),
       cell(
         "holder",
         element("span", { dir: "ltr" }, this.#holder, " ", this.#mode, this.#others, this.#location),
       ),
       cell("reason", this.#reason),
       cell("age", this.#age),
-      cell("waiting", this.#waiting),
+      cell("waiting", this.#waiting, this.#standbys),
     );
   }
 
@@ -184,8 +191,14 @@ class LockRow {
    * @param {Entry} entry
    * @param {number} now
    */
-  show({ held, waiting, heldCount, waitingCount, slots }, now) {
-    const [holder] = held;
+  show(entry, now) {
+    const { held: [holder], heldCount, slots } = entry;
+    const { waiting, count: waitingCount } = contendersOf(entry);
+    const standbyCount = entry.waitingCount - waitingCount;
+    setText(this.#standbys, standbyCount === 0 ? "" : plural(standbyCount, "standby"));
+    setText(this.#kind, holder?.kind ?? "");
+    this.#kind.hidden = holder?.kind === undefined;
+    this.element.classList.toggle("semaphore", slots !== undefined);
     // Most locks are exclusive, so only other modes get a badge.
     const mode = holder && (holder.mode !== "EX" || holder.convertingTo) ? modeOf(holder) : "";
     setText(this.#mode, mode === "PR" ? "shared" : mode);
@@ -361,7 +374,9 @@ class SessionRow {
    * @param {SessionState} session
    * @param {number} now
    */
-  show({ state, since, grace, expires, locks, waits }, now) {
+  show({ state: connection, transport, since, grace, expires, locks, waits }, now) {
+    // A lease has no connection.
+    const state = transport === "lease" ? "lease" : connection;
     this.#state.dataset["state"] = state;
     const expiryText = expires === undefined ? "" : `, expires in ${duration(expires - now)}`;
     const graceText = grace === undefined || expires !== undefined ? "" : `, grace period ${duration(grace)}`;

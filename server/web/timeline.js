@@ -1,17 +1,18 @@
 /**
- * Draws history entries as a timeline with one lane per client. Positions are percentages, so the drawing
- * fits any width.
+ * Draws history entries as a timeline with one lane per client, or an overview on the same axis. Positions
+ * are percentages, so the drawing fits any width.
  *
  * @module
  */
-/** @import { HistoryEntry, ServerPeriod } from "../../client/protocol/messages.ts" */
+/** @import { HistoryCoverage, HistoryEntry, HistoryOverview } from "../../client/protocol/messages.ts" */
 import { byId, element, setText } from "./element.js";
-import { dateAndTime, entryText, isFailure } from "./history_text.js";
-import { nameAndHostOf, plural } from "./format.js";
+import { dateAndTime, entryText, isFailure, isLoss } from "./history_text.js";
+import { isStandby, nameAndHostOf, plural } from "./format.js";
+import { Overview } from "./overview.js";
 
 /** @typedef {{ readonly from: number, readonly to: number }} TimeRange Unix milliseconds. */
 
-const LANES_MAX = 40;
+const LANES_MAX = 20;
 /** A client's simultaneous requests are stacked up to this height. */
 const ROWS_PER_LANE_MAX = 4;
 const TICK_SPACING_PX = 90;
@@ -24,40 +25,69 @@ const DRAG_PX_MIN = 6;
 export class Timeline {
   #root = byId("timeline", HTMLElement);
   #lanes = byId("timeline-lanes", HTMLElement);
-  /** Lies behind all tracks, and has the ticks, the outages and the selection. */
+  /** Lies behind all tracks, and has the ticks, the outages, the gaps and the selection. */
   #backdrop = byId("timeline-backdrop", HTMLElement);
   #caption = byId("timeline-caption", HTMLElement);
   #selection = element("div", { class: "selection", hidden: true });
+  #overview;
   #hasSeveralNames = false;
   /** @type {TimeRange} */
   #range = { from: 0, to: 1 };
 
-  /** @param {(range: TimeRange) => void} onSelect Called when the user has dragged over a range. */
+  /** @param {(range: TimeRange) => void} onSelect Called when the user has selected a range. */
   constructor(onSelect) {
+    this.#overview = new Overview({ onSelect, position: this.#position.bind(this) });
     this.#root.addEventListener("pointerdown", (start) => this.#drag(start, onSelect));
+    this.#root.addEventListener(
+      "pointermove",
+      ({ clientX }) => this.#overview.pointAt(this.#timeAt(clientX)),
+    );
+  }
+
+  /**
+   * @param {HistoryOverview} overview
+   * @param {TimeRange} range
+   */
+  showOverview(overview, range) {
+    this.#drawBackdrop(overview, range);
+    this.#backdrop.append(this.#overview.cursor);
+    this.#lanes.hidden = true;
+    this.#overview.show(overview);
   }
 
   /**
    * @param {readonly HistoryEntry[]} entries In the order of their requests.
-   * @param {readonly ServerPeriod[]} periods
+   * @param {HistoryCoverage} coverage
    * @param {TimeRange} range
    */
-  show(entries, periods, range) {
-    this.#range = range;
+  show(entries, coverage, range) {
+    this.#drawBackdrop(coverage, range);
+    this.#overview.hide();
+    this.#lanes.hidden = false;
     this.#hasSeveralNames = entries.some(({ name }) => name !== entries[0]?.name);
     const lanes = [...Map.groupBy(entries, nameAndHostOf)];
     const shown = new Set(lanes.toSorted(([, a], [, b]) => weightOf(b) - weightOf(a)).slice(0, LANES_MAX));
     this.#lanes.replaceChildren(
       ...lanes.filter((lane) => shown.has(lane)).map((lane) => this.#lane(...lane)),
     );
-    const outages = periods.slice(1).map((next, index) =>
-      this.#position(element("div", { class: "outage" }), periods[index]?.to ?? next.from, next.from)
-    );
-    this.#backdrop.replaceChildren(...this.#ticks(), ...outages, this.#selection);
     const omitted = lanes.length > shown.size
       ? ` Not drawn: ${plural(lanes.length - shown.size, "quieter client")}.`
       : "";
     setText(this.#caption, `Point at a bar for details, or drag to zoom in.${omitted}`);
+  }
+
+  /**
+   * @param {HistoryCoverage} coverage
+   * @param {TimeRange} range
+   */
+  #drawBackdrop({ periods, gaps }, range) {
+    this.#range = range;
+    const outages = periods.slice(1).map((next, index) =>
+      this.#position(element("div", { class: "outage" }), periods[index]?.to ?? next.from, next.from)
+    );
+    const gapBands = gaps.filter(({ from, to }) => to >= range.from && from <= range.to)
+      .map(({ from, to }) => this.#position(element("div", { class: "gap" }), from, to));
+    this.#backdrop.replaceChildren(...gapBands, ...this.#ticks(), ...outages, this.#selection);
   }
 
   /**
@@ -83,10 +113,11 @@ export class Timeline {
     const { from, to } = this.#range;
     const waitEnd = requested + waited;
     const end = waitEnd + held;
-    const label = [this.#hasSeveralNames && name, entry.reason].filter(Boolean).join(": ");
+    const label = [this.#hasSeveralNames && name, entry.reason ?? entry.kind].filter(Boolean).join(": ");
     const bars = [];
     if ((waited > 0 || granted === undefined) && waitEnd >= from) {
-      bars.push(this.#position(element("span", { class: "bar wait" }), requested, waitEnd));
+      const kind = isStandby(entry) ? "standby" : "wait";
+      bars.push(this.#position(element("span", { class: `bar ${kind}` }), requested, waitEnd));
     }
     if (granted !== undefined && granted <= to) {
       bars.push(
@@ -94,7 +125,7 @@ export class Timeline {
       );
     }
     if (isFailure(entry) && end <= to) {
-      const kind = granted === undefined ? "failed" : "lost";
+      const kind = isLoss(entry) ? "lost" : "failed";
       bars.push(this.#position(element("span", { class: `mark ${kind}` }), end, end));
     }
     const describe = () => setText(this.#caption, `${name}: ${entryText(entry)}`);
@@ -121,12 +152,9 @@ export class Timeline {
    */
   #drag(start, onSelect) {
     if (start.button !== 0) return;
-    const { left, width } = this.#backdrop.getBoundingClientRect();
-    const { from, to } = this.#range;
-    const timeAt = (/** @type {number} */ x) => Math.round(from + (to - from) * clamp((x - left) / width));
     const rangeUpTo = (/** @type {PointerEvent} */ { clientX }) => ({
-      from: timeAt(Math.min(start.clientX, clientX)),
-      to: timeAt(Math.max(start.clientX, clientX)),
+      from: this.#timeAt(Math.min(start.clientX, clientX)),
+      to: this.#timeAt(Math.max(start.clientX, clientX)),
     });
     const dragging = new AbortController();
     const { signal } = dragging;
@@ -139,8 +167,18 @@ export class Timeline {
     addEventListener("pointerup", (event) => {
       dragging.abort();
       const range = rangeUpTo(event);
-      if (Math.abs(event.clientX - start.clientX) >= DRAG_PX_MIN && range.from < range.to) onSelect(range);
+      if (Math.abs(event.clientX - start.clientX) < DRAG_PX_MIN) {
+        this.#overview.pointAt(range.from);
+        this.#overview.zoomIn();
+      } else if (range.from < range.to) onSelect(range);
     }, { signal });
+  }
+
+  /** @param {number} x Relative to the viewport. */
+  #timeAt(x) {
+    const { left, width } = this.#backdrop.getBoundingClientRect();
+    const { from, to } = this.#range;
+    return Math.round(from + (to - from) * clamp((x - left) / width));
   }
 
   /**
@@ -160,15 +198,14 @@ export class Timeline {
 }
 
 /**
- * Rates how much a lane matters: failures first, then the time that it covers.
+ * Rates how much a lane matters: losses first, then other failures, then the time that it covers.
  *
  * @param {readonly HistoryEntry[]} entries
  */
 function weightOf(entries) {
-  return entries.reduce(
-    (sum, entry) => sum + (isFailure(entry) ? DAY_MS : 0) + entry.waited + (entry.held ?? 0),
-    0,
-  );
+  const coveredMs = entries.reduce((sum, { waited, held = 0 }) => sum + waited + held, 0);
+  const severity = Number(entries.some(isLoss)) + Number(entries.some(isFailure));
+  return severity + coveredMs / (coveredMs + DAY_MS);
 }
 
 /**

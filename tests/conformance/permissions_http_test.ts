@@ -73,7 +73,7 @@ testWithAccessKeys(
     }
     const { body: { names, next } } = await as("bob")("GET /v1/names?limit=1");
     deepEqual([names.map(({ name }: RestBody) => name), next], [["b/1"], null]);
-    for (const wait of [0, 1]) {
+    for (const wait of [0, "1ms"]) {
       const { status, body } = await as("bob")("POST /v1/locks", { body: { name: "a/1", wait } });
       ok([423, 408].includes(status));
       equal(JSON.stringify(body).includes(reason), false);

@@ -64,7 +64,7 @@ testRest("[H-50] the ttl and wait query parameters work as for acquire", async (
 
 testRest("[H-51] LOCK on a held name returns the holder's lock info", async (peer) => {
   await peer.request("LOCK /terraform/prod", { body: APPLY });
-  for (const query of ["", "?wait=1"]) {
+  for (const query of ["", "?wait=1ms"]) {
     const { status, body } = await peer.request(`LOCK /terraform/prod${query}`, { body: OTHER });
     equal(status, 423);
     const { ID, Created, ...info } = body;
@@ -95,7 +95,11 @@ testRest(
 Deno.test("[H-51] [H-52] concurrent duplicates of a LOCK are all refused while the name is held", async () => {
   await using daemon = await startDaemon();
   await new RestPeer(daemon).acquire({ name: "terraform/prod" });
-  const head = ["LOCK /terraform/prod?wait=1 HTTP/1.1", "Host: localhost", "Content-Type: application/json"];
+  const head = [
+    "LOCK /terraform/prod?wait=1ms HTTP/1.1",
+    "Host: localhost",
+    "Content-Type: application/json",
+  ];
   for (let round = 0; round < 10; round++) {
     const body = JSON.stringify({ ...APPLY, ID: `job-${round}` });
     const copies = await Promise.all(Array.from({ length: 16 }, () => rawHttp(daemon.httpPort, head, body)));

@@ -799,6 +799,7 @@ const SCHEMAS: Schemas = {
   Statistics: open({
     step: { ...COUNT, description: "The sampling interval in milliseconds" },
     samples: { type: "array", items: open({ locks: COUNT, waiters: COUNT, grants: COUNT }) },
+    current: open({ locks: COUNT, waiters: COUNT, grants: COUNT }),
   }),
   DrainResponse: response(OPERATIONS.drain.response),
   Problem: open({

@@ -231,7 +231,7 @@ function callRoutes({ dispatcher, leases, sessions, statistics }: HttpContext): 
     "GET /v1/status": fromQuery("status"),
     "GET /v1/statistics": (request) => {
       dispatcher.authorize(request.caller, readRest("status", {}));
-      return json({ step: STATISTICS_STEP_MS, samples: statistics.samples });
+      return json({ step: STATISTICS_STEP_MS, samples: statistics.samples, current: statistics.current });
     },
     "GET /v1/health": fromQuery("health"),
     "GET /v1/sessions": fromQuery("sessions", "limit"),

@@ -80,7 +80,7 @@ Deno.test("the parser validates operands against the usage string", () => {
     }
   };
   equal(parse("NAME [TEXT]", "a", "../b"), 2);
-  equal(parse("[PREFIX]"), 0);
+  equal(parse("[PATTERN]"), 0);
   equal(parse("a|b …", "b", "c", "d"), 3);
   equal(parse("NAME"), 'Missing argument NAME for "try".');
   equal(parse("NAME", "--help"), 0);
@@ -89,7 +89,7 @@ Deno.test("the parser validates operands against the usage string", () => {
   equal(parse("a|b", "c"), 'Invalid argument "c": expected a|b.');
   equal(parse("NAME…", "a", ""), 'Invalid argument "": it is empty.');
   equal(
-    parse("[PREFIX]", "b\nc"),
+    parse("[PATTERN]", "b\nc"),
     'Invalid argument "b\\nc": it has a control character.',
   );
   equal(parse("NAME", "a", "--", "true"), 'Unexpected --: "try" does not run a command.');
@@ -122,7 +122,7 @@ Deno.test("parseDuration reads seconds and units", () => {
 
 Deno.test("parseDuration rejects malformed and out-of-range input", () => {
   for (
-    const text of ["", "s", "-1", "+1", "1 s", "1S", "1w", "1e3", ".5", "5.", "0x10", "2147483648ms", "1s1s"]
+    const text of ["", "s", "-1", "+1", "1 s", "1S", "1w", "1e3", ".5", "5.", "0x10", "2147483648ms", "1s1"]
   ) {
     equal(parseDuration(text), undefined, text);
   }

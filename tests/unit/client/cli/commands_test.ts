@@ -29,6 +29,7 @@ function describedOptions(text: string): string[] {
 Deno.test("docs/reference/cli.md has the expected sections in order", () => {
   const headings = [...MANUAL.matchAll(/^## (.*)$/gm)].map(([, heading]) => heading);
   deepEqual(headings, [
+    "Patterns",
     "Commands",
     "Options",
     "Exit status",

@@ -34,7 +34,9 @@ Deno.test("the statistics have the grants per interval, for ten minutes", () => 
   using statistics = new Statistics(() => ({ locks: 1, waiters: 2, grants }));
   equal(statistics.samples.length, 0);
   grants = 12;
+  equal(statistics.current.grants, 7);
   statistics.sample();
+  equal(statistics.current.grants, 0);
   statistics.sample();
   deepEqual(statistics.samples, [{ locks: 1, waiters: 2, grants: 7 }, { locks: 1, waiters: 2, grants: 0 }]);
   for (let step = 0; step < STATISTICS_SAMPLES_MAX; step++) statistics.sample();

@@ -1,0 +1,189 @@
+// The web UI on a busy server: kinds of locks, losses among many holds, and the overview.
+import { deepEqual, doesNotMatch, equal, ok } from "node:assert/strict";
+import { type Client, connect } from "../../../mod.ts";
+import { openHistory } from "../../../server/history/open.ts";
+import { STUCK_MS } from "../../../server/web/board.js";
+import { shareBrowser, type SharedBrowser } from "../../clients/typescript/runtimes/browser.ts";
+import { type DaemonFixture, startDaemon } from "../../support/daemon/daemon.ts";
+import { RestPeer } from "../../support/daemon/rest_peer.ts";
+import { eventually, pause } from "../../support/eventually.ts";
+import { chromium, Visit, type VisitOptions } from "./visit.ts";
+
+const PHONE = { width: 390, height: 844 };
+
+interface Fixture {
+  readonly daemon: DaemonFixture;
+  readonly client: Client;
+  open(name: string): Promise<Client>;
+  visit(options?: VisitOptions): Promise<Visit>;
+}
+
+let browser: SharedBrowser | undefined;
+
+Deno.test.beforeAll(async () => {
+  if (chromium) browser = await shareBrowser(chromium);
+});
+
+Deno.test.afterAll(async () => {
+  await browser?.[Symbol.asyncDispose]();
+});
+
+function test(name: string, body: (fixture: Fixture) => Promise<void>): void {
+  Deno.test(`web UI: ${name}`, { ignore: chromium === undefined }, async () => {
+    await using stack = new AsyncDisposableStack();
+    const daemon = stack.use(await startDaemon({ openHistory }));
+    const open = async (name: string) => stack.use(await connect(daemon.url, { name, host: "app1" }));
+    const client = await open("shop");
+    const context = stack.use(await browser!.open());
+    await body({ daemon, client, open, visit: (options) => Visit.open(context, daemon.httpPort, options) });
+  });
+}
+
+async function loseLock(client: Client, name: string): Promise<void> {
+  const { token } = await client.acquire(name);
+  await client.break(name, { token, reason: "stuck" });
+}
+
+/** Holds `count` different locks at the same time. */
+async function holdMany(client: Client, count: number, ms: number, prefix = "order"): Promise<void> {
+  await Promise.all(
+    Array.from({ length: count }, (_, at) => client.request(`${prefix}/${at}`, () => pause(ms))),
+  );
+}
+
+test("a loss stays visible after 1,100 slow holds", async ({ client, visit }) => {
+  await loseLock(client, "ledger");
+  await holdMany(client, 1_100, 1_200);
+  const tab = await visit();
+  await tab.shows("#recent", "In the last hour: 1 lock lost.");
+  await tab.page.click("#recent a");
+  await tab.shows("#entry-rows tr", /ledger .* broken by shop/);
+  await tab.page.click("#history-notable");
+  await tab.shows("#entry-count", /^501\+, losses first$/);
+  await tab.shows("#entry-rows tr", /ledger .* broken by shop/);
+  await tab.check();
+});
+
+test("5,000 locks are one screen of overview, which zooms in to the timeline", async ({ client, visit }) => {
+  await loseLock(client, "ledger");
+  await pause(1_000);
+  for (let round = 0; round < 10; round++) await holdMany(client, 500, 0, `order/${round}`);
+  const phone = await visit({ ...PHONE, hash: "#view=history", colorScheme: "dark" });
+  await phone.shows("#overview", "Holds 5,001 Waits 0 Losses 1");
+  const size =
+    "[document.documentElement.scrollWidth, document.querySelector('main').getBoundingClientRect().bottom]";
+  const [width, height] = await phone.page.evaluate<[number, number]>(size);
+  equal(width, PHONE.width);
+  ok(height <= PHONE.height * 1.25, `the page is ${height} px high`);
+  const chart = (await phone.page.locator("#overview").boundingBox())!;
+  ok(chart.y + chart.height <= PHONE.height, "the overview needs no scrolling");
+  equal(await phone.text("#history-notes"), "");
+  await phone.checkAccessibility();
+  // A tap far from the only column still zooms in on it.
+  await phone.page.mouse.click(chart.x + 5, chart.y + 50);
+  await eventually("the range is narrower", () => phone.page.url().includes("from="));
+  const route = new URLSearchParams(new URL(phone.page.url()).hash.slice(1));
+  ok(Date.now() - Date.parse(route.get("from")!) < 3_600_000);
+
+  const tab = await visit({ hash: "#view=history" });
+  await tab.shows("#timeline-kind", "Overview");
+  await tab.page.focus("#overview");
+  for (let zooms = 0; await tab.text("#timeline-kind") === "Overview"; zooms++) {
+    ok(zooms < 4, "a few steps lead to the timeline");
+    const range = await tab.text("#timeline-range");
+    await tab.page.keyboard.press("End");
+    await tab.page.keyboard.press("Home");
+    await tab.page.keyboard.press("Enter");
+    await eventually("the range changes", async () => await tab.text("#timeline-range") !== range);
+  }
+  await tab.shows("#entry-rows", /ledger .* broken by shop/);
+  equal(await tab.count("#timeline .mark.lost"), 1);
+  equal(await tab.page.evaluate("document.activeElement.id"), "history-zoom-out");
+  await tab.check();
+});
+
+test("gaps are marked on the overview, and share one warning", async ({ client, visit }) => {
+  await holdMany(client, 600, 0);
+  const before = `{
+    const real = fetch;
+    const gaps = [3, 6, 9].map((hours) => Date.now() - hours * 3_600_000)
+      .map((from) => ({ from, to: from + 1, message: "Lost." }));
+    globalThis.fetch = async (url, options) =>
+      ["/v1/overview", "/v1/history"].includes(url.pathname)
+        ? Response.json({ ...await (await real(url, options)).json(), gaps })
+        : await real(url, options);
+  }`;
+  const tab = await visit({ hash: "#view=history", before });
+  await tab.shows("#history-notes", /^3 incomplete periods$/);
+  equal(await tab.count("#timeline .gap"), 3);
+});
+
+test("standbys and waits for a job raise no alarm", async ({ daemon, client, open, visit }) => {
+  const stop = new AbortController();
+  const untilAborted = (signal: AbortSignal) =>
+    new Promise<void>((resolve) => signal.addEventListener("abort", () => resolve()));
+  const running = [client, await open("second"), await open("third")].flatMap((each) => [
+    each.lead("scheduler", { signal: stop.signal }, (term) => untilAborted(term.signal)),
+    each.once("nightly", { every: "1d" }, () => untilAborted(stop.signal)),
+  ]);
+  try {
+    const tab = await visit();
+    await pause(STUCK_MS + 1_500);
+    await tab.shows("#lock-rows", /^nightly ?job .* 2 standbys scheduler ?leader .* 2 standbys$/);
+    await tab.shows("#summary", /^No stuck requests 2 locks held, no waiters\.$/);
+    await tab.shows("#numbers [data-field=waiting]", /^Waiting 0$/);
+    doesNotMatch(await tab.page.title(), /stuck/);
+    equal((await new RestPeer(daemon).request("GET /v1/statistics")).body.current.waiters, 0);
+    await tab.page.click("#views >> text=History");
+    await tab.shows("#entry-rows", "as a standby");
+    const counts = [".bar.standby", ".bar.wait", ".mark"].map((part) => tab.count(`#timeline ${part}`));
+    deepEqual(await Promise.all(counts), [4, 0, 0]);
+    await tab.page.click("#views >> text=Locks");
+    client.acquire("scheduler", { signal: stop.signal }).catch(() => {});
+    await tab.shows("#summary-list", /blocks 1 request .* kind leader/);
+  } finally {
+    stop.abort();
+    await Promise.all(running);
+  }
+});
+
+test("a lease shows its last user and its creator, and is never connected", async ({ client, open, visit }) => {
+  const { key, token } = await client.lease("export", { ttl: "1h" });
+  const worker = await open("worker");
+  await worker.restoreLease("export", key);
+  const tab = await visit({ hash: "#lock=export" });
+  await tab.shows("#name-body", /worker .* Kind lease, last used at [\d:]+, created by shop at app1/);
+  await tab.page.keyboard.press("Escape");
+  await tab.shows("#lock-rows", /^export ?lease worker/);
+  await tab.page.click("#views >> text=Server");
+  await tab.shows("#sessions-count", /^3$/);
+  equal((await tab.text("#session-rows")).match(/connected/g)?.length, 2);
+  await client.break("export", { token, reason: "dead" });
+  await tab.page.click("#views >> text=History");
+  await tab.shows("#entry-rows", /export lease, created by shop at app1 worker .* broken/);
+});
+
+test("[P-170] the search takes patterns, and links to the history escape names", async ({ client, visit }) => {
+  for (const name of ["p*", "pay", "top/p"]) await client.acquire(name);
+  const tab = await visit();
+  for (const [search, count] of [["p*", 2], ["p\\*", 1], ["p", 3], ["p/", 0]] as const) {
+    await tab.page.fill("#search", search);
+    await tab.shows("#locks-count", new RegExp(`^${count} of 3$`));
+  }
+  for (const link of ["#name-history", "#entry-rows >> text=p*", "#top-rows >> text=p\\*"]) {
+    const other = await visit({ hash: link === "#name-history" ? "#lock=p*" : "#view=history" });
+    await other.page.click(link);
+    await other.shows("#entry-count", /^1$/);
+    await other.page.close();
+  }
+  await tab.check();
+});
+
+test("a semaphore's slots are legible on a phone, and grants count at once", async ({ client, visit }) => {
+  for (let count = 0; count < 5; count++) await client.acquire("build", { slots: 5 });
+  const tab = await visit(PHONE);
+  await tab.shows("#lock-rows", "5 of 5 slots");
+  equal(await tab.page.$eval("#lock-rows .holder", (cell) => cell.scrollWidth - cell.clientWidth), 0);
+  await tab.shows("#numbers [data-field=grants]", /\d$/);
+  equal(await tab.text("#numbers [data-field=grants]"), "Granted per minute 5");
+});
