@@ -37,8 +37,8 @@ export interface OptionSpec {
 export interface ArgsSpec {
   readonly name: string;
   /**
-   * Positional arguments in usage syntax: `[PATTERN]` is optional, `NAME…` repeats, `a|b` is a choice, and `--
-   * CMD` is a command to run. NAME and PATTERN are validated.
+   * Positional arguments in usage syntax: `[PATTERN]` is optional, `NAME…` repeats, `a|b` is a choice, and
+   * `-- CMD` is a command to run. NAME and PATTERN are validated.
    */
   readonly operands: string;
   /** Excludes the help flags, which {@link optionsOf} adds. */

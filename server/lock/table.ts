@@ -57,6 +57,7 @@ import {
   Observers,
   type RefusedCommand,
   RELEASED,
+  REVOKED,
   type TableObserver,
 } from "./observer.ts";
 import { modeAt, sortNames } from "./paths.ts";
@@ -600,9 +601,18 @@ export class LockTable {
     this.retry(name, now);
   }
 
-  /** Revokes one lock, because the admission of its `entry` has lapsed. */
+  /**
+   * Revokes one lock, because the admission of its `entry` has lapsed. Its holder may learn that a grace
+   * period later, so the lock is kept for that long, like a minimum hold.
+   */
   loseEntry(entry: QueueEntry, now: number): void {
-    this.#lose([entry], now, "store");
+    const { request: lock } = entry;
+    this.#end(lock, REVOKED);
+    this.#responder.lost(entry, "store");
+    const atLeastMs = Math.ceil(Math.max(lock.session.graceMs, minimumHoldEndMs(lock) - now));
+    lock.command = { ...lock.command, atLeastMs, atLeastFromMs: Math.ceil(now - lock.sinceMs) };
+    if (atLeastMs > 0) this.#keep(lock, now);
+    for (const { resource } of lock.entries) this.#reevaluate(resource, now);
   }
 
   /** Refuses the try-locks, and announces the other waits, that their lock files have not let through. */
@@ -1232,10 +1242,9 @@ function hasEnough(request: LockRequest, isFree: (entry: QueueEntry) => boolean)
 }
 
 function endingOfLoss(lock: LockRequest, reason: LossReason, cause?: Omit<Ending, "outcome">): Ending {
-  if (reason === "store" || reason === "session") {
-    return { outcome: "revoked", why: "its lock file was deleted, or locked by another program" };
-  }
-  // A lock that could not have been released any earlier is meant to expire. Its times are rounded.
-  const isPlanned = reason !== "broken" && lock.kind !== "job" && minimumHoldEndMs(lock) > lock.endsMs - 2;
+  if (reason === "store" || reason === "session") return REVOKED;
+  // A lock that could not have ended any earlier is meant to expire. A client may have renewed a slow grant.
+  const isPlanned = reason !== "broken" && lock.kind !== "job" &&
+    lock.endsMs - minimumHoldEndMs(lock) < 1_000;
   return isPlanned ? { outcome: "elapsed" } : { outcome: reason, ...cause };
 }

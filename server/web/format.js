@@ -107,8 +107,8 @@ export function locationOf({ client }) {
 }
 
 /**
- * Whether a waiter is a standby for a leader, or waits for another host's run of a job. Such a wait is healthy
- * however long it takes.
+ * Whether a waiter is a standby for a leader, or waits for another host's run of a job. Such a wait is
+ * healthy however long it takes.
  *
  * @param {Pick<HistoryEntry, "kind">} waiter
  */

@@ -124,13 +124,10 @@ export class HistoryView {
       // Losses must not drop out of view when there are too many entries.
       const losses = page.more || notable ? notablePage.entries.filter(isLoss) : [];
       const others = losses.length > 0 ? page.entries.filter((entry) => !isLoss(entry)) : page.entries;
-      const entries = [...others, ...losses];
-      this.#showChart(
-        { ...page, entries },
-        overview,
-        isRelative && !overview ? fitRange(range, page) : range,
-      );
-      this.#showTables({ ...page, entries }, top, losses.length > 0);
+      const listed = [...others, ...losses];
+      const drawn = { ...page, entries: listed.toSorted((a, b) => a.requested - b.requested) };
+      this.#showChart(drawn, overview, isRelative && !overview ? fitRange(range, drawn) : range);
+      this.#showTables({ ...page, entries: listed }, top, losses.length > 0);
       // On a phone, the tables would be many times as long as the overview.
       const isCompact = overview !== undefined && matchMedia(PHONE).matches;
       byId("top-card", HTMLDetailsElement).open = !isCompact;
@@ -227,7 +224,7 @@ export class HistoryView {
     );
     const periods = allPeriods.filter(({ from, to }) => to >= range.from && from <= range.to);
     if (overview) this.#timeline.showOverview(overview, range);
-    else this.#timeline.show(entries.toSorted((a, b) => a.requested - b.requested), { periods, gaps }, range);
+    else this.#timeline.show(entries, { periods, gaps }, range);
     byId("timeline-outages", HTMLElement).replaceChildren(...folded(outageTexts(periods), "server change"));
   }
 

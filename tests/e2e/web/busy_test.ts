@@ -67,14 +67,15 @@ test("a loss stays visible after 1,100 slow holds", async ({ client, visit }) =>
 test("5,000 locks are one screen of overview, which zooms in to the timeline", async ({ client, visit }) => {
   await loseLock(client, "ledger");
   await pause(1_000);
-  for (let round = 0; round < 10; round++) await holdMany(client, 500, 0, `order/${round}`);
+  // At a higher rate, the history would drop entries.
+  for (let round = 0; round < 10; round++) await holdMany(client, 500, 500, `order/${round}`);
   const phone = await visit({ ...PHONE, hash: "#view=history", colorScheme: "dark" });
   await phone.shows("#overview", "Holds 5,001 Waits 0 Losses 1");
   const size =
     "[document.documentElement.scrollWidth, document.querySelector('main').getBoundingClientRect().bottom]";
   const [width, height] = await phone.page.evaluate<[number, number]>(size);
   equal(width, PHONE.width);
-  ok(height <= PHONE.height * 1.25, `the page is ${height} px high`);
+  ok(height <= PHONE.height + 100, `the page is ${height} px high`);
   const chart = (await phone.page.locator("#overview").boundingBox())!;
   ok(chart.y + chart.height <= PHONE.height, "the overview needs no scrolling");
   equal(await phone.text("#history-notes"), "");
