@@ -176,7 +176,7 @@ class LockRow {
     this.element = element(
       "tr",
       { role: "row" },
-      element("th", { role: "rowheader", scope: "row" }, nameButton(name, onOpen), this.#kind),
+      element("th", { role: "rowheader", scope: "row" }, nameButton(name, onOpen), " ", this.#kind),
       cell(
         "holder",
         element("span", { dir: "ltr" }, this.#holder, " ", this.#mode, this.#others, this.#location),

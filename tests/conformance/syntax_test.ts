@@ -104,7 +104,7 @@ Deno.test("[P-171] a watch delivers only the names that match its pattern", asyn
   equal((await watcher.request({ id: 2, op: "watch", name: "*/b" })).ok, true);
   equal((await watcher.request({ id: 2, op: "watch", name: "*/c" })).error.code, "BAD_REQUEST");
   for (const name of ["a/c", "a/b"]) await client.acquire(name);
-  const { name, seq } = await watcher.next();
+  const { name, seq } = (await watcher.receive())!;
   deepEqual([name, seq], ["a/b", 1]);
 });
 

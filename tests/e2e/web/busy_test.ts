@@ -130,7 +130,7 @@ test("standbys and waits for a job raise no alarm", async ({ daemon, client, ope
   try {
     const tab = await visit();
     await pause(STUCK_MS + 1_500);
-    await tab.shows("#lock-rows", /^nightly ?job .* 2 standbys scheduler ?leader .* 2 standbys$/);
+    await tab.shows("#lock-rows", /^nightly job .* 2 standbys scheduler leader .* 2 standbys$/);
     await tab.shows("#summary", /^No stuck requests 2 locks held, no waiters\.$/);
     await tab.shows("#numbers [data-field=waiting]", /^Waiting 0$/);
     doesNotMatch(await tab.page.title(), /stuck/);
@@ -155,7 +155,7 @@ test("a lease shows its last user and its creator, and is never connected", asyn
   const tab = await visit({ hash: "#lock=export" });
   await tab.shows("#name-body", /worker .* Kind lease, last used at [\d:]+, created by shop at app1/);
   await tab.page.keyboard.press("Escape");
-  await tab.shows("#lock-rows", /^export ?lease worker/);
+  await tab.shows("#lock-rows", /^export lease worker/);
   await tab.page.click("#views >> text=Server");
   await tab.shows("#sessions-count", /^3$/);
   equal((await tab.text("#session-rows")).match(/connected/g)?.length, 2);
