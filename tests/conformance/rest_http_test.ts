@@ -38,7 +38,7 @@ const BAD: readonly [line: string, options: RestOptions, names: RegExp][] = [
   ["GET /v1/names?limit=0", {}, /field "limit"/],
   ["GET /v1/names?limit=x", {}, /field "limit"/],
   ["GET /v1/names?limit=1&limit=2", {}, /"limit"/],
-  ["GET /v1/names?name=a", {}, /field "name"/],
+  ["GET /v1/names?name=", {}, /field "name"/],
   ["GET /v1/names?prefix=%0A", {}, /field "prefix"/],
   ["GET /v1/who?name=a%0Ab", {}, /field "name"/],
   ["GET /v1/who", {}, /field "name"/],

@@ -316,7 +316,7 @@ type Refused = readonly [name: string, sources: Sources, message: string];
 
 const WRONG_ADDRESS = "expected HOST:PORT, [IPV6]:PORT or off.";
 const WRONG_COUNT = "expected an integer from 1 to 2147483647.";
-const WRONG_DURATION = "expected a duration such as 30, 500ms, 30s, 5m or 2h, from 0ms to 2147483647ms.";
+const WRONG_DURATION = "expected a duration such as 30, 500ms, 30s, 5m or 1h30m, from 0ms to 2147483647ms.";
 
 const WRONG_URLS = "expected comma-separated URLs, either all http://HOST:PORT or all https://HOST:PORT.";
 const WRONG_PREFIX = "expected 1 to 100 characters from A–Z a–z 0–9 . _ - /, ending with a slash.";
