@@ -46,7 +46,7 @@ const BAD: readonly [line: string, options: RestOptions, names: RegExp][] = [
   ["GET /v1/status?key=secret", {}, /field "key"/],
   ["POST /v1/locks?key=secret", { body: { name: "a" } }, /field "key"/],
   ["GET /v1/explain?name=a&op=who", {}, /field "op"/],
-  ["GET /v1/events?name=a", {}, /field "name"/],
+  ["GET /v1/events?name=", {}, /field "name"/],
   ["GET /v1/sessions?prefix=a", {}, /field "prefix"/],
   ["POST /v1/break", { body: { name: "a", token: 1 } }, /field "reason"/],
   ["POST /v1/break", { body: { name: "a", token: 1, reason: "" } }, /field "reason"/],
