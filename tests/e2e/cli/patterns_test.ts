@@ -70,6 +70,7 @@ Deno.test("break counts readers, slots and multi-name locks as broken, and stops
   await client.acquire(["a/x", "a/y"]);
   await client.acquire("b");
   const run = (...args: string[]) => runCommand(daemon.url, ["break", "--reason=bug", "--yes", ...args]);
+  for (const pattern of ["a/s", "a/*z"]) match((await run(pattern)).errors, /No held lock matches/);
   match((await run("a/slots", "--slot=1")).errors, /Broke 1 of 1 lock\.\n$/);
   match((await run("a/")).errors, /Broke 9 of 9 locks\.\n$/);
   const denied = await run("*");
