@@ -72,7 +72,7 @@ class ApiTest(unittest.TestCase):
             self.assertRaises(distrilock.InvalidRequestError, lock.renew, "1h30")
 
     def test_an_address_needs_no_scheme(self) -> None:
-        with FakeServer() as server, distrilock.connect(server.url.split("://")[1]) as client:
+        with FakeServer({}) as server, distrilock.connect(server.url.split("://")[1]) as client:
             self.assertEqual(client.acquire("a").name, "a")
 
     def test_exit_releases_locks_immediately(self) -> None:
