@@ -35,11 +35,13 @@ import {
   type Guarantee,
   type Health,
   type HistoryBlocker,
+  type HistoryBucket,
   type HistoryCoverage,
   type HistoryEntry,
   type HistoryGap,
   type HistoryOptions,
   type HistoryOutcome,
+  type HistoryOverview,
   type HistoryPage,
   InvalidRequestError,
   type Job,
@@ -57,6 +59,7 @@ import {
   type Lock,
   LockBusyError,
   LockError,
+  type LockKind,
   type LockListeners,
   LockLostError,
   type LossReason,
@@ -72,6 +75,8 @@ import {
   type OnceResult,
   type Party,
   type PartyRef,
+  type RecoveryCause,
+  type RecoveryStatus,
   type ReleaseFailedEvent,
   type RenewOptions,
   type Requester,
@@ -127,7 +132,14 @@ export interface Everything {
   ];
   readonly parties: readonly [CycleParty, ExplainedHolder, ExplainedWaiter, Party, PartyRef, SessionState];
   readonly names: readonly [ExplainedName, NameReport, NameState, ValueBlock, Labels, DaemonStatus];
-  readonly administration: readonly [BackupSummary, Health, ServerHealth, EtcdMemberHealth];
+  readonly administration: readonly [
+    BackupSummary,
+    RecoveryCause,
+    RecoveryStatus,
+    Health,
+    ServerHealth,
+    EtcdMemberHealth,
+  ];
   readonly history: readonly [
     HistoryBlocker,
     HistoryCoverage,
@@ -140,6 +152,9 @@ export interface Everything {
     ServerPeriod,
     TopOptions,
     TopPage,
+    HistoryBucket,
+    HistoryOverview,
+    LockKind,
   ];
   readonly jobs: readonly [Job, JobOutcome, JobRun, JobSchedule, JobContext, JobSkipReason];
   readonly leases: readonly [Lease, LeaseOptions, AttemptOptions, RestoreLeaseOptions, RenewOptions];
