@@ -293,7 +293,7 @@ test("[P-130] a client that stops sending has gone silent, not disconnected", as
 
 test("[P-155] a job over REST is shown as one, and its minimum hold does not fail again", async ({ daemon, alice }) => {
   const rest = new RestPeer(daemon);
-  const { lock, key } = await rest.acquire({ name: "job", atLeast: 300 });
+  const { lock, key } = await rest.acquire({ name: "job", atLeast: "300ms" });
   await rest.request(`POST /v1/locks/${lock}/start`, { key, body: { every: "1h" } });
   await rest.request(`POST /v1/locks/${lock}/finish`, { key, body: { outcome: "failed", exitCode: 3 } });
   await rest.request(`DELETE /v1/locks/${lock}`, { key });
