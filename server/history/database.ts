@@ -8,6 +8,7 @@ import { DatabaseSync, type SQLInputValue, type StatementSync } from "node:sqlit
 import { LOSS_OUTCOMES } from "../../client/protocol/history.ts";
 import { LIST_NAMES_MAX } from "../../client/protocol/limits.ts";
 import type { HistoryBucket, HistoryGap, NameRanking, ServerPeriod } from "../../client/protocol/messages.ts";
+import { escapeName, NamePattern } from "../../client/protocol/pattern.js";
 import { ancestors } from "../lock/paths.ts";
 import { allows } from "../auth/access_keys.ts";
 import {
@@ -108,6 +109,7 @@ export class HistoryDatabase {
       this.#checkFormat();
       this.#database.exec(SCHEMA);
       this.#database.function("readable", (name) => Number(this.#mayRead(name as string)));
+      this.#database.function("escape_name", (name) => escapeName(name as string));
       this.endPeriod("crashed");
     } catch (error) {
       this.close();
@@ -283,7 +285,8 @@ export class HistoryDatabase {
 
   #search(query: Query): RecordedEntry[] {
     const entries = this.#select(query, `entries WHERE ${IS_IN_RANGE}`);
-    for (const name of query.name.includes("*") ? [] : ancestors(query.name)) {
+    const { exactName } = new NamePattern(query.name);
+    for (const name of exactName === undefined ? [] : ancestors(exactName).map(escapeName)) {
       entries.push(
         ...this.#select({ ...query, name }, `entries INDEXED BY trees WHERE tree AND ${IS_IN_RANGE}`),
       );
@@ -333,7 +336,7 @@ export class HistoryDatabase {
       : `name_group, kind, entries.name ORDER BY waited DESC, losses DESC, failed DESC, grants DESC
         LIMIT ${RANKED_NAMES_MAX}`;
     const rows = this.#prepare(
-      `SELECT iif(min(name) = max(name), name, name_group) AS name, kind, ${RANKING_COLUMNS}
+      `SELECT iif(min(name) = max(name), escape_name(name), name_group) AS name, kind, ${RANKING_COLUMNS}
       FROM entries INDEXED BY by_group WHERE ${IS_IN_RANGE} AND ${where} GROUP BY ${groups}`,
     ).iterate({ ...parameters, now }) as Iterable<NameRanking>;
     const ranking = new Ranking(name);
@@ -408,8 +411,10 @@ function filterOf(query: Query): { where: string; parameters: Parameters } {
     conditions.push(condition);
     Object.assign(parameters, values);
   };
-  if (!name.includes("*")) add("name = :name", { name });
-  else if (name !== "*") add("name GLOB :name", { name: name.replace(/[?[]/g, "[$&]") });
+  const { exactName, literals } = new NamePattern(name);
+  const glob = literals.map((literal) => literal.replace(/[*?[]/g, "[$&]")).join("*");
+  if (exactName !== undefined) add("name = :name", { name: exactName });
+  else if (glob !== "*") add("name GLOB :name", { name: glob });
   if (token !== undefined) add("token = :token", { token });
   if (granted) add("token IS NOT NULL");
   if (notable) add(`importance >= ${IMPORTANCE.notable}`);

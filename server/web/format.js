@@ -4,6 +4,7 @@
  * @module
  */
 /** @import { HistoryEntry, Party } from "../../client/protocol/messages.ts" */
+import { NamePattern } from "./pattern.js";
 
 /** A non-breaking space, used between a number and its unit. */
 const NBSP = "\u00a0";
@@ -106,6 +107,29 @@ export function locationOf({ client }) {
 }
 
 /**
+ * Whether a waiter is a standby for a leader, or waits for another host's run of a job. Such a wait is
+ * healthy however long it takes.
+ *
+ * @param {Pick<HistoryEntry, "kind">} waiter
+ */
+export function isStandby({ kind }) {
+  return kind === "leader" || kind === "job";
+}
+
+/**
+ * Describes a lock that is not an ordinary one: `leader`, or `lease, created by api at web1`.
+ *
+ * @param {Pick<HistoryEntry, "kind" | "session" | "creator"> & Pick<Party, "usedAt">} party
+ */
+export function kindText({ kind, session, creator, usedAt }) {
+  return [
+    kind,
+    usedAt !== undefined && `last used at ${clockTime(usedAt)}`,
+    creator && `created by ${nameAndHostOf({ session, client: creator })}`,
+  ].filter(Boolean).join(", ");
+}
+
+/**
  * Returns when a lock or wait expires, with an explanatory suffix, or undefined if it has no expiry.
  *
  * @param {Pick<Party, "expires" | "atMaxHold" | "detachedUntil">} party
@@ -137,24 +161,28 @@ export function labelsOf({ labels = {} }) {
 }
 
 /**
- * Whether every search term occurs in the name or in the details of its holders and waiters.
+ * Returns a test for the text in the search box. A pattern selects names, as in the CLI. Plain text matches
+ * if each of its words occurs in the name or in the details of its holders and waiters.
  *
  * @param {string} search
- * @param {string} name
- * @param {readonly Party[]} parties
+ * @returns {(name: string, parties: readonly Party[]) => boolean}
  */
-export function matchesSearch(search, name, parties) {
+export function searchMatcher(search) {
+  const pattern = new NamePattern(search);
+  if (pattern.exactName !== search) return (name) => pattern.matches(name);
   const words = search.toLowerCase().split(/\s+/).filter(Boolean);
-  if (words.length === 0) return true;
-  const texts = parties.flatMap((party) => [
-    nameOf(party),
-    locationOf(party),
-    party.reason,
-    party.owner,
-    labelsOf(party),
-  ]);
-  const text = [name, ...texts].join("\n").toLowerCase();
-  return words.every((word) => text.includes(word));
+  if (words.length === 0) return () => true;
+  return (name, parties) => {
+    const texts = parties.flatMap((party) => [
+      nameOf(party),
+      locationOf(party),
+      party.reason,
+      party.owner,
+      labelsOf(party),
+    ]);
+    const text = [name, ...texts].join("\n").toLowerCase();
+    return words.every((word) => text.includes(word));
+  };
 }
 
 /**

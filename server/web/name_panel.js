@@ -9,11 +9,14 @@
 import { ApiError } from "./api.js";
 import { bindCopyButton, byId, element, replaceAll, setText } from "./element.js";
 import { entryText } from "./history_text.js";
+import { escapeName } from "./pattern.js";
 import { linkTo } from "./route.js";
 import {
   clockTime,
   duration,
   expiryOf,
+  isStandby,
+  kindText,
   labelsOf,
   locationOf,
   MODE_MEANINGS,
@@ -66,7 +69,7 @@ export class NamePanel {
     this.#shown = "";
     this.#outcome.hidden = true;
     setText(this.#title, name);
-    byId("name-history", HTMLAnchorElement).href = linkTo("history", { name });
+    byId("name-history", HTMLAnchorElement).href = linkTo("history", { name: escapeName(name) });
     this.#body.replaceChildren(element("p", { class: "empty" }, "Loading…"));
     if (!this.#dialog.open) this.#dialog.showModal();
     this.poll();
@@ -100,7 +103,7 @@ export class NamePanel {
     if (!this.#dialog.open) return;
     try {
       const state = await this.#api.who(name);
-      const [last] = state.free ? await this.#api.latestHolds(name, 1) : [];
+      const [last] = state.free ? await this.#api.latestHolds(escapeName(name), 1) : [];
       if (name === this.#name) this.#show(state, last);
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
@@ -147,6 +150,7 @@ export class NamePanel {
         ),
       );
     }
+    const waiters = plural(waitingCount, waiting.every(isStandby) ? "standby" : "request");
     const heldHeading = heldCount > held.length ? `Held: ${held.length} shown of ${heldCount}` : "Held";
     return [
       element("h3", {}, slots === undefined ? heldHeading : `Held: ${heldCount} of ${slots} slots`),
@@ -155,11 +159,7 @@ export class NamePanel {
       ...paths.map((party) =>
         element("article", { class: "lock" }, element("p", {}, party.path ?? name), ...partyDetails(party))
       ),
-      element(
-        "h3",
-        {},
-        waitingCount === 0 ? "Waiting" : `Waiting: ${plural(waitingCount, "request")}, in queue order`,
-      ),
+      element("h3", {}, waitingCount === 0 ? "Waiting" : `Waiting: ${waiters}, in queue order`),
       waiting.length === 0 ? element("p", { class: "empty" }, "No waiters.") : element(
         "ol",
         { class: "queue" },
@@ -205,6 +205,7 @@ function partyDetails(party) {
     ],
     ["Since", element("span", {}, `${clockTime(since)}, for `, element("time", { "data-since": since }))],
   ];
+  if (party.kind) details.unshift(["Kind", kindText(party)]);
   if (slot !== undefined) details.push(["Slot", `${slot}`]);
   if (expiry) {
     details.push([

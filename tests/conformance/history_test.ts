@@ -91,8 +91,8 @@ test("[P-130] each way of losing a lock has its own outcome, and is logged", asy
   await using peer = await connectRaw(daemon, "tcp");
   await peer.request({ id: 2, op: "acquire", name: "disconnected" });
   peer.end();
-  await new RestPeer(daemon).acquire({ name: "expired", ttl: 100 });
-  await new RestPeer(daemon).acquire({ name: "max-hold", maxHold: 100 });
+  await new RestPeer(daemon).acquire({ name: "expired", ttl: "100ms" });
+  await new RestPeer(daemon).acquire({ name: "max-hold", maxHold: "100ms" });
   await alice.acquire("kicked");
   await bob.administrator.kick((await bob.who("kicked")).held[0]!.session, "leaking");
   await eventually("five logged losses", () => losses.length === 5);
@@ -293,7 +293,7 @@ test("[P-130] a client that stops sending has gone silent, not disconnected", as
 
 test("[P-155] a job over REST is shown as one, and its minimum hold does not fail again", async ({ daemon, alice }) => {
   const rest = new RestPeer(daemon);
-  const { lock, key } = await rest.acquire({ name: "job", atLeast: 300 });
+  const { lock, key } = await rest.acquire({ name: "job", atLeast: "300ms" });
   await rest.request(`POST /v1/locks/${lock}/start`, { key, body: { every: "1h" } });
   await rest.request(`POST /v1/locks/${lock}/finish`, { key, body: { outcome: "failed", exitCode: 3 } });
   await rest.request(`DELETE /v1/locks/${lock}`, { key });

@@ -73,7 +73,7 @@ testWithAccessKeys(
     }
     const { body: { names, next } } = await as("bob")("GET /v1/names?limit=1");
     deepEqual([names.map(({ name }: RestBody) => name), next], [["b/1"], null]);
-    for (const wait of [0, 1]) {
+    for (const wait of [0, "1ms"]) {
       const { status, body } = await as("bob")("POST /v1/locks", { body: { name: "a/1", wait } });
       ok([423, 408].includes(status));
       equal(JSON.stringify(body).includes(reason), false);
@@ -220,7 +220,7 @@ testWithAccessKeys(
     await replace({ ops: RULES.ops, alice: "acquire:a/*", "alice+2": "read,acquire:*" });
     await as("ops")("POST /v1/locks", { body: { name: "a/1", reason: "secret" } });
     const { body: { lock, key } } = await as("alice")("POST /v1/locks", { body: { name: "a/2" } });
-    const send = (name: string) => as("alice")("POST /v1/locks", { body: { name, wait: 50 }, key });
+    const send = (name: string) => as("alice")("POST /v1/locks", { body: { name, wait: "50ms" }, key });
     for (let round = 0; round < 5; round++) {
       await Promise.all(Array.from({ length: 30 }, async () => {
         const [denied, late] = [send("b/1"), send("a/1")];
