@@ -293,7 +293,7 @@ export class HistoryDatabase {
     }
     if (!query.notable) return entries;
     const incidents = `entries INDEXED BY incidents WHERE ${IS_INCIDENT} AND ${IS_IN_RANGE}`;
-    return [...entries, ...this.#select(query, incidents, "ended")];
+    return [...entries, ...this.#select(query, incidents, "is_loss DESC, ended")];
   }
 
   /** Returns the latest entries that match. `source` is a table with the start of a WHERE clause. */

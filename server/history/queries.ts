@@ -6,7 +6,7 @@
  */
 import { Buffer } from "node:buffer";
 import { MS_BY_UNIT } from "../../client/protocol/duration.ts";
-import { isIncident } from "../../client/protocol/history.ts";
+import { isIncident, LOSS_OUTCOMES } from "../../client/protocol/history.ts";
 import type {
   Checked,
   HistoryCoverage,
@@ -121,8 +121,9 @@ export class HistoryQueries {
     const all = joinParts(found, parts)
       .filter(({ requested, ended = Infinity }) => requested <= until && ended >= since)
       .map((entry) => withDurations(entry, query.now));
-    const incidents = new Set(notable ? all.filter(isIncident).sort((a, b) => b.ended! - a.ended!) : []);
-    const chosen = new Set(firstPage([...new Set([...incidents, ...all.toReversed()])], limit));
+    const incidents = notable ? all.filter(isIncident).sort((a, b) => b.ended! - a.ended!) : [];
+    const losses = incidents.filter(({ outcome }) => LOSS_OUTCOMES.includes(outcome));
+    const chosen = new Set(firstPage([...new Set([...losses, ...incidents, ...all.toReversed()])], limit));
     const entries = all.filter((entry) => chosen.has(entry));
     const isCut = results.some(({ entries = [] }) => distinct(entries).length >= query.limit);
     return { entries, more: entries.length < all.length || isCut };

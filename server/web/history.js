@@ -89,8 +89,8 @@ export class HistoryView {
       const query = { since: this.#now() - HOUR_MS, notable: "true", granted: "true", limit: ENTRIES_MAX };
       const { entries, periods, more } = await this.#api.history(query);
       const lossCount = entries.filter(isLoss).length;
-      // The server returns losses and failed jobs first, so any other entry shows that none was left out.
-      const isPartial = more && entries.every(isFailure);
+      // The server returns losses first, so any other entry shows that none was left out.
+      const isPartial = more && entries.every(isLoss);
       const parts = [
         lossCount > 0 && `${isPartial ? "at least " : ""}${plural(lossCount, "lock")} lost`,
         periods.some(({ state }) => state === "crashed") && "a server crashed",

@@ -202,6 +202,10 @@ test("[P-131] a loss stays among the notable entries after many others", async (
   await alice.acquire("busy");
   await Promise.all(Array.from({ length: 300 }, () => rejects(bob.acquire("busy", { wait: 1 }))));
 
+  for (let count = 0; count < 30; count++) {
+    await rejects(bob.once("failing", { every: "1h", force: true }, () => Promise.reject(new Error())));
+  }
+
   const { entries, more } = await alice.history({ notable: true, limit: 10 });
   deepEqual([entries[0]!.name, entries.length, more], ["lost", 10, true]);
 });

@@ -443,7 +443,8 @@ const DURATION = { type: "integer", minimum: LIFE_MS_MIN, maximum: LIFE_MS_MAX, 
 /** Requests also accept a duration as a string with a unit. */
 const MS_OR_STRING = {
   type: ["integer", "string"],
-  description: "Milliseconds, or a string with units. A number from 1 to 999 needs a unit.",
+  description:
+    "Milliseconds, or a string with units. A number from 1 to 999 (for `wait`, to 99) needs a unit.",
   pattern: DURATION_SYNTAX.source,
   examples: [30_000, "30s", "1h30m"],
 };

@@ -335,21 +335,25 @@ export function readRest<O extends Operation>(op: O, fields: Fields, own: Fields
   return request as unknown as Checked<O>;
 }
 
-/** Smaller numbers were probably meant as seconds. As a Unix time in milliseconds, 1e11 is in 1973. */
+/** Smaller numbers were probably meant as seconds. */
 const BARE_DURATION_MS_MIN = 1_000;
+/** Waits of a few hundred milliseconds are common. */
+const BARE_WAIT_MS_MIN = 100;
+/** As a Unix time in milliseconds, this is in 1973. */
 const BARE_TIME_MS_MIN = 1e11;
 
 /** Rejects a duration such as `"ttl": 30`, whose lock would expire long before its holder expects [P-173]. */
 function checkUnits(fields: Fields): void {
   for (const field of DURATION_FIELDS) {
     const value = fields[field];
+    const minimum = field === "wait" ? BARE_WAIT_MS_MIN : BARE_DURATION_MS_MIN;
     // `waited` is a measurement, which is usually a few milliseconds.
-    if (field === "waited" || typeof value !== "number" || value <= 0 || value >= BARE_DURATION_MS_MIN) {
+    if (field === "waited" || typeof value !== "number" || value <= 0 || value >= minimum) {
       continue;
     }
     throw badRequest(
       `Invalid field "${field}": ${value} would mean ${value} milliseconds. ` +
-        `Numbers below ${BARE_DURATION_MS_MIN} need a unit: use "${value}s" or "${value}ms".`,
+        `Numbers below ${minimum} need a unit: use "${value}s" or "${value}ms".`,
     );
   }
 }

@@ -218,7 +218,7 @@ public interface LockClient extends AutoCloseable {
     private Builder() {}
 
     /**
-     * Sets the addresses in failover order: {@code distrilock://host[:port]} or, for TLS, {@code
+     * Sets the addresses in failover order: {@code host[:port]} or, for TLS, {@code
      * distrilocks://host[:port]}. Default: {@code DISTRILOCK_SERVER}, or this machine.
      */
     public Builder servers(String... addresses) {

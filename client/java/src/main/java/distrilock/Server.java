@@ -10,7 +10,7 @@ record Server(String host, int port, boolean usesTls) {
   /** {@link java.net.URI} rejects the underscores of Docker Compose's host names. */
   private static final Pattern ADDRESS =
       Pattern.compile(
-          "(?i)distrilock(?<tls>s?)://"
+          "(?i)(?:distrilock(?<tls>s)?://)?"
               + "(?:\\[(?<ipv6>[^\\]]+)]|(?<host>[^\\s:/?#@\\[\\]]+))"
               + "(?::(?<port>\\d{1,5}))?/?");
 
@@ -20,11 +20,11 @@ record Server(String host, int port, boolean usesTls) {
       String host = parts.group("host") != null ? parts.group("host") : parts.group("ipv6");
       int port = parts.group("port") != null ? Integer.parseInt(parts.group("port")) : DEFAULT_PORT;
       if (port >= 1 && port <= 65_535) {
-        return new Server(host, port, !parts.group("tls").isEmpty());
+        return new Server(host, port, parts.group("tls") != null);
       }
     }
     throw new InvalidRequestException(
-        "Invalid server address \"%s\": expected distrilock://host[:port] or distrilocks://host[:port]."
+        "Invalid server address \"%s\": expected host[:port] or distrilocks://host[:port]."
             .formatted(address));
   }
 

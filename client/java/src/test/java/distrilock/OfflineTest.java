@@ -97,6 +97,7 @@ class OfflineTest {
   void acceptsTheAddressesOfOtherClients() {
     assertEquals(new Server("lock_server", 13123, false), Server.parse("distrilock://lock_server"));
     assertEquals(new Server("a", 14123, true), Server.parse(" distrilocks://a:14123/"));
+    assertEquals(new Server("a", 14123, false), Server.parse("a:14123"));
     assertEquals(new Server("::1", 13123, false), Server.parse("distrilock://[::1]"));
     for (String rest : List.of("", "a:0", "a:65536", "user@a", "a/path", "a?query", "::1")) {
       assertThrows(InvalidRequestException.class, () -> Server.parse("distrilock://" + rest));
