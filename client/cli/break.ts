@@ -17,6 +17,7 @@ import { withClient } from "./session.ts";
 
 /** How many breaks are sent at once, so that they share their writes to the journal. */
 const BATCH_SIZE = 100;
+const WHOLE_LOCKS = "A lock on several names is released as a whole.";
 
 /** Breaks the locks of other clients, and resolves to the exit code. */
 export async function breakLocks(args: ParsedArgs): Promise<number> {
@@ -58,10 +59,11 @@ async function breakMatching(args: ParsedArgs): Promise<number> {
   }
   if (args.has("dry-run")) {
     await printResult(args, holders, (options) => holderTable(holders, options), nowMs);
+    printMessage(`Would break ${countText(holders.length)}. ${WHOLE_LOCKS}`);
     return EXIT_CODES.ok;
   }
   const preview = holderTable(holders, { nowMs, isWide: false, width: Infinity });
-  printMessage(`These locks match "${text}":\n${preview.trimEnd()}`);
+  printMessage(`These locks match "${text}":\n${preview}${WHOLE_LOCKS}`);
   if (!args.has("yes") && !await confirm(`Break ${countText(holders.length)}? [y/N]`)) {
     printMessage("No locks were broken.");
     return EXIT_CODES.nothing;
@@ -126,14 +128,22 @@ function lockText({ name, mode, client, session, since }: NamedParty): string {
 }
 
 function holderTable(holders: readonly NamedParty[], options: TableOptions): string {
-  const rows = holders.map(({ name, mode, slot, token, since, client, session, reason }) => ({
+  const rows = holders.map((
+    { name, kind, mode, path, slot, token, since, usedAt, client, session, reason },
+  ) => ({
     NAME: name,
-    MODE: mode,
+    KIND: kind,
+    MODE: path === undefined ? mode : `${mode} tree`,
     SLOT: slot?.toString(),
     TOKEN: token?.toString(),
     FOR: age(options.nowMs - since),
     CLIENT: clientText(client, session),
+    "LAST USED": usedAt === undefined ? "" : `${age(options.nowMs - usedAt)} ago`,
     REASON: reason,
   }));
-  return table(["NAME", "MODE", "SLOT", "TOKEN", "FOR", "CLIENT", "REASON"], rows, options);
+  return table(
+    ["NAME", "KIND", "MODE", "SLOT", "TOKEN", "FOR", "CLIENT", "LAST USED", "REASON"],
+    rows,
+    options,
+  );
 }

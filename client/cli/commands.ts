@@ -54,7 +54,7 @@ export const SERVER_OPTIONS: readonly OptionSpec[] = [
 ];
 
 const PATTERN_HELP =
-  "In a PATTERN, * matches any text, a backslash makes the next character literal, and a trailing / selects everything below it. Any other PATTERN is an exact name.";
+  "In a PATTERN, * matches any text, a backslash escapes *, / or itself, and a trailing / selects everything below it. Any other PATTERN is an exact name.";
 
 const QUERY_OPTIONS = [OUTPUT_OPTION, ...SERVER_OPTIONS];
 
@@ -493,10 +493,13 @@ ${PATTERN_HELP}`,
       { name: "client", value: "TEXT", help: "Show only clients whose name@host contains this text" },
       {
         name: "notable",
-        help: "Show losses and failed jobs, then failed waits and requests that took a second or longer",
+        help: "Show losses, then failed jobs and waits, then requests that took a second or longer",
       },
-      { name: "overview", help: "Count holds, waits and losses over time (default range: 24 hours)" },
-      { name: "limit", value: "N", help: "Show the latest N entries (default 50)" },
+      {
+        name: "overview",
+        help: "Count holds, waits, failures and losses over time (default range: 24 hours)",
+      },
+      { name: "limit", value: "N", help: "Show at most N rows, up to 1,000 (default 50)" },
       ...QUERY_OPTIONS,
     ],
     examples: [

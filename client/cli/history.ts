@@ -55,11 +55,12 @@ export async function history(args: ParsedArgs): Promise<void> {
       serverTime(client),
     );
     if (page.entries.length === 0) printMessage(`No holds or waits match.${patternHint(name)}`);
+    const failedJob = page.entries.findLast(({ kind, outcome }) => kind === "job" && outcome === "failed");
+    if (failedJob) printMessage(`For the cause of a failed job, run "distrilock jobs ${failedJob.name}".`);
     if (filters.token !== undefined) printTokenHint(page.entries);
     if (page.more) {
-      printMessage(
-        `Showing ${page.entries.length} entries. For others, use --overview, --notable, --until or --limit.`,
-      );
+      const options = `--overview, ${filters.notable ? "" : "--notable, "}--until or --limit`;
+      printMessage(`Showing ${page.entries.length} entries. For others, use ${options}.`);
     }
     printGaps(page, serverTime(client));
   });
@@ -73,17 +74,25 @@ async function overview(args: ParsedArgs): Promise<void> {
   await withClient(args, async (client) => {
     const nowMs = serverTime(client);
     const page = await client.overview({ name, ...readRange(args, nowMs), limit });
-    const rows = page.buckets.filter(({ holds, waits, losses }) => holds + waits + losses > 0).map((
+    const rows = page.buckets.filter(({ holds, waits, failures, losses }) =>
+      holds + waits + failures + losses > 0
+    ).map((
       bucket,
     ) => ({
       FROM: timeText(bucket.from, nowMs),
       HOLDS: String(bucket.holds),
       WAITS: String(bucket.waits),
+      FAILURES: String(bucket.failures),
       LOSSES: String(bucket.losses),
     }));
     const result = args.text("output") === "jsonl" ? page.buckets : page;
-    await printResult(args, result, (options) => table(["FROM", "HOLDS", "WAITS", "LOSSES"], rows, options));
-    printMessage(`Each row covers ${durationText(page.step)}. To zoom in, use --since and --until.`);
+    await printResult(
+      args,
+      result,
+      (options) => table(["FROM", "HOLDS", "WAITS", "FAILURES", "LOSSES"], rows, options),
+    );
+    if (rows.length === 0) printMessage(`No holds or waits match.${patternHint(name)}`);
+    else printMessage(`Each row covers ${durationText(page.step)}. To zoom in, use --since and --until.`);
     printGaps(page, nowMs);
   });
 }

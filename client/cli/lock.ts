@@ -20,7 +20,7 @@ import { isSettledFirst } from "../typescript/connection.ts";
 import { LockBusyError, LockError, LockLostError } from "../typescript/errors.ts";
 import { formatAddress, PERMANENT_CODES } from "../typescript/failover.ts";
 import { withoutMargin } from "../typescript/expiry_timer.ts";
-import type { Lock, LockField, LockParams } from "../typescript/lock.ts";
+import { giveUp, type Lock, type LockField, type LockParams } from "../typescript/lock.ts";
 import { PRIORITY_MAX } from "../protocol/limits.ts";
 import { textFault } from "../protocol/text.ts";
 import type { StatusStream } from "../typescript/watch.ts";
@@ -592,6 +592,7 @@ async function runSupervised(
     const termination = supervisor.hasReachedMaxHold ? "max-hold" : "lost";
     if (run.recorder) await withCloseTimeout(run.recorder.record({ code, termination }));
     // The daemon may still count the lock as held: release it, so that the next client need not wait.
+    giveUp(lock);
     await withCloseTimeout(lock[Symbol.asyncDispose]());
     return EXIT_CODES.lost;
   } finally {

@@ -92,7 +92,8 @@ function sessionTable(found: readonly SessionState[], tableOptions: TableOptions
   const { nowMs, isWide } = tableOptions;
   const rows = found.map(({ session, state, since, expires, locks, waits, client, transport }) => ({
     SESSION: session,
-    STATE: state,
+    // A lease has no connection.
+    STATE: transport === "lease" ? transport : state,
     FOR: age(nowMs - since),
     ENDS: expires === undefined ? "" : `in ${age(expires - nowMs)}`,
     LOCKS: String(locks),

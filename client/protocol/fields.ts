@@ -421,7 +421,8 @@ export interface HistoryBucket {
   /** The requests of this interval that were granted, and those that had to wait. */
   readonly holds: number;
   readonly waits: number;
-  /** The locks that were lost in this interval. */
+  /** The waits and jobs that failed in this interval, and the locks that were lost. */
+  readonly failures: number;
   readonly losses: number;
 }
 

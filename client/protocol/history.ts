@@ -46,10 +46,18 @@ export const LOSS_OUTCOMES: readonly HistoryOutcome[] = [
   "revoked",
 ];
 
-/** Whether an entry is a lost lock or a failed job. */
-export function isIncident(
-  { granted, outcome }: { readonly granted?: number | undefined; readonly outcome: HistoryOutcome },
-): boolean {
-  if (granted === undefined) return false;
-  return outcome === "failed" || outcome === "timed-out" || LOSS_OUTCOMES.includes(outcome);
+/**
+ * Rates how a request has ended. A failure is a job's failed run, or a wait that has run into a timeout, a
+ * deadlock or an error. A standby and a job's other callers may stop waiting in any way.
+ */
+export function severityOf(
+  { granted, outcome, kind }: {
+    readonly granted?: number | undefined;
+    readonly outcome: HistoryOutcome;
+    readonly kind?: string | undefined;
+  },
+): "loss" | "failure" | undefined {
+  if (granted === undefined && (kind === "leader" || kind === "job")) return undefined;
+  if (granted !== undefined && LOSS_OUTCOMES.includes(outcome)) return "loss";
+  return outcome === "failed" || outcome === "timed-out" || outcome === "deadlock" ? "failure" : undefined;
 }

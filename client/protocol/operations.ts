@@ -442,7 +442,7 @@ export const OPERATIONS = {
       client: "text?",
       /** Only requests that were granted. */
       granted: "flag?",
-      /** Only losses and failed jobs, then failed waits and requests that took a second or longer. */
+      /** Only losses, then failed jobs and waits, then requests that took a second or longer. */
       notable: "flag?",
     },
     defaults: { name: "*", limit: LIST_NAMES_DEFAULT },
@@ -679,7 +679,7 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
   historyBlocker: { name: "text", session: "text", client: "profile?", token: "token?" },
   historyGap: { from: "time", to: "time", message: "text" },
   serverPeriod: { server: "text", from: "time", to: "time", state: "periodState" },
-  historyBucket: { from: "time", holds: "count", waits: "count", losses: "count" },
+  historyBucket: { from: "time", holds: "count", waits: "count", failures: "count", losses: "count" },
   nameRanking: {
     name: "text",
     kind: "kind?",

@@ -7,7 +7,7 @@
 // @ts-check
 
 /**
- * Selects lock names. `*` matches any text, a backslash makes the next character literal, and a trailing `/`
+ * Selects lock names. `*` matches any text, a backslash escapes `*`, `/` or itself, and a trailing `/`
  * is short for `/*`.
  *
  * ```ts
@@ -29,7 +29,7 @@ export class NamePattern {
   /** @param {string} text */
   constructor(text) {
     const literals = [""];
-    const tokens = text.match(/\\?./gs) ?? [];
+    const tokens = text.match(/\\[*\\/]|./gs) ?? [];
     for (const token of tokens) {
       if (token === "*") literals.push("");
       else literals[literals.length - 1] += token.slice(-1);

@@ -148,7 +148,7 @@ export interface BreakOptions {
 /** Options of {@link Client.top} and {@link Client.overview}. */
 export interface TopOptions {
   /**
-   * A name pattern: `*` matches any text, a backslash makes the next character literal, and a trailing `/`
+   * A name pattern: `*` matches any text, a backslash escapes `*`, `/` or itself, and a trailing `/`
    * selects everything below it. Default: all names.
    */
   readonly name?: string | undefined;

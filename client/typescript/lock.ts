@@ -309,6 +309,11 @@ export function sendForLostLock(lock: Lock, op: Operation, fields: object): Prom
   return (lock as SessionLock).sendAfterLoss(op, fields);
 }
 
+/** Gives up a lock that is about to expire, so that its release counts as a loss. */
+export function giveUp(lock: Lock): void {
+  if (lock.held) (lock as SessionLock).lose("expired", {}, { isExpiredLocally: true });
+}
+
 /** Records that work is running under a lock until its release, which closing the client waits for. */
 export function markInUse(lock: Lock): void {
   if (lock instanceof SessionLock) lock.setInUse(true);

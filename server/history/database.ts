@@ -40,7 +40,7 @@ const RANKED_NAMES_MAX = 4 * LIST_NAMES_MAX;
 
 /** Selects the parts of the requests that a restart or failover has interrupted. */
 const IS_PART = "(restored IS NOT NULL OR outcome IN ('server-stopped', 'unknown'))";
-const IS_INCIDENT = `importance = ${IMPORTANCE.incident}`;
+const IS_INCIDENT = `importance >= ${IMPORTANCE.failure}`;
 const IS_IN_RANGE = "(requested <= :until AND ended >= :since)";
 
 /**
@@ -49,7 +49,7 @@ const IS_IN_RANGE = "(requested <= :until AND ended >= :since)";
 const COUNTS_AS = { nothing: 0, grant: 1, refusal: 2 } as const;
 
 /** Raise it with every change to the tables or to what they contain. */
-const FORMAT = 1;
+const FORMAT = 2;
 
 // The large indexes cover the filters, so a search reads no entry. `by_group` also covers a ranking, and has
 // the order of its groups, so that nothing is sorted.
@@ -71,7 +71,7 @@ const SCHEMA = `
   CREATE INDEX IF NOT EXISTS by_group
     ON entries (name_group, kind, name, requested, ended, granted, counts_as, waiting_since, is_loss);
   CREATE INDEX IF NOT EXISTS parts ON entries (name) WHERE ${IS_PART};
-  CREATE INDEX IF NOT EXISTS incidents ON entries (ended) WHERE ${IS_INCIDENT};
+  CREATE INDEX IF NOT EXISTS incidents ON entries (importance, ended) WHERE ${IS_INCIDENT};
   CREATE INDEX IF NOT EXISTS unfinished ON entries (unfinished_key) WHERE unfinished_key IS NOT NULL;
   CREATE TABLE IF NOT EXISTS periods ("from" INTEGER PRIMARY KEY, "to" INTEGER, server TEXT, state TEXT);
   CREATE TABLE IF NOT EXISTS gaps (message TEXT, "from" INTEGER, "to" INTEGER);
@@ -185,7 +185,7 @@ export class HistoryDatabase {
     for (const importance of Object.values(IMPORTANCE)) {
       while (this.bytes > bytesMax && this.#pruneChunk(importance, recentId));
     }
-    while (this.bytes > bytesMax && this.#pruneChunk(IMPORTANCE.incident, lastId));
+    while (this.bytes > bytesMax && this.#pruneChunk(IMPORTANCE.loss, lastId));
     this.#database.exec("PRAGMA incremental_vacuum");
   }
 
@@ -293,7 +293,7 @@ export class HistoryDatabase {
     }
     if (!query.notable) return entries;
     const incidents = `entries INDEXED BY incidents WHERE ${IS_INCIDENT} AND ${IS_IN_RANGE}`;
-    return [...entries, ...this.#select(query, incidents, "is_loss DESC, ended")];
+    return [...entries, ...this.#select(query, incidents, "importance DESC, ended")];
   }
 
   /** Returns the latest entries that match. `source` is a table with the start of a WHERE clause. */
@@ -347,11 +347,13 @@ export class HistoryDatabase {
   /** One statement for each interval reads the indexes in order, whereas GROUP BY would sort all entries. */
   #buckets(query: Query): HistoryBucket[] {
     const { where, parameters } = filterOf(query);
+    const count = (importance: Importance) =>
+      `(SELECT count(*) FROM entries INDEXED BY incidents
+        WHERE ${IS_INCIDENT} AND importance = ${importance} AND ended BETWEEN :since AND :until AND ${where})`;
     const sql = `
       SELECT :since AS "from", count(*) FILTER (WHERE counts_as = ${COUNTS_AS.grant}) AS holds,
         count(*) FILTER (WHERE waiting_since = requested) AS waits,
-        (SELECT count(*) FROM entries INDEXED BY incidents
-          WHERE ${IS_INCIDENT} AND ended BETWEEN :since AND :until AND is_loss AND ${where}) AS losses
+        ${count(IMPORTANCE.failure)} AS failures, ${count(IMPORTANCE.loss)} AS losses
       FROM entries INDEXED BY by_time WHERE requested BETWEEN :since AND :until AND ${where}`;
     const buckets: HistoryBucket[] = [];
     for (let since = query.since; since <= query.until; since += query.stepMs!) {
@@ -421,7 +423,7 @@ function filterOf(query: Query): { where: string; parameters: Parameters } {
   if (client !== undefined) {
     const has = (field: string) =>
       `instr(concat(details ->> '$.${field}.name', '@', details ->> '$.${field}.host'), :client)`;
-    add(`(${has("client")} OR ${has("creator")})`, { client });
+    add(`(${has("client")} OR ${has("creator")} OR instr(details ->> '$.by', :client))`, { client });
   }
   if (rules) add("readable(name)");
   return { where: conditions.join(" AND "), parameters };

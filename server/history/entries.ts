@@ -12,19 +12,17 @@ import type {
 } from "../../client/protocol/messages.ts";
 import type { Rule } from "../auth/access.ts";
 
-/**
- * Under load, and when the history is full, the less important entries are dropped first. An _incident_ is a
- * lost lock or a failed job.
- */
-export const IMPORTANCE = { routine: 0, contended: 1, notable: 2, incident: 3 } as const;
+/** Under load, and when the history is full, the less important entries are dropped first. */
+export const IMPORTANCE = { routine: 0, contended: 1, notable: 2, failure: 3, loss: 4 } as const;
 export type Importance = typeof IMPORTANCE[keyof typeof IMPORTANCE];
 
 /** What may be missing once entries of each importance are dropped. */
 export const DROPPED_ENTRIES: Readonly<Record<Importance, string>> = {
   [IMPORTANCE.routine]: "Short, uncontended holds",
   [IMPORTANCE.contended]: "Holds and waits of under a second",
-  [IMPORTANCE.notable]: "Entries other than losses and failed jobs",
-  [IMPORTANCE.incident]: "Entries of all kinds",
+  [IMPORTANCE.notable]: "Entries other than losses and failures",
+  [IMPORTANCE.failure]: "Entries other than losses",
+  [IMPORTANCE.loss]: "Entries of all kinds",
 };
 
 /** An entry without the fields that are derived from its times. */

@@ -6,7 +6,7 @@
  */
 import { Buffer } from "node:buffer";
 import { MS_BY_UNIT } from "../../client/protocol/duration.ts";
-import { isIncident, LOSS_OUTCOMES } from "../../client/protocol/history.ts";
+import { severityOf } from "../../client/protocol/history.ts";
 import type {
   Checked,
   HistoryCoverage,
@@ -22,7 +22,7 @@ import { refuse } from "../runtime/refusal.ts";
 import { within } from "../runtime/within.ts";
 import type { HistoryStorage, Query, QueryResult, RecordedEntry } from "./entries.ts";
 import { Ranking } from "./ranking.ts";
-import { HEARTBEAT_MS, type HistoryRecorder } from "./recorder.ts";
+import { HEARTBEAT_MS, type HistoryRecorder, NOTABLE_MS, ORDINARY_OUTCOMES } from "./recorder.ts";
 
 /** How long a query waits for the latest entries to be written, and for its results. */
 const FLUSH_TIMEOUT_MS = 1_000;
@@ -90,12 +90,12 @@ export class HistoryQueries {
   }
 
   async #execute(request: HistoryRequest, rules: Query["rules"]): Promise<HistoryResponse> {
-    const { recorder, clock } = this.#options;
+    const { recorder, clock, terms } = this.#options;
     const flushed = recorder.flush().then(() => true);
     const isBehind = recorder.isBehind;
     const isFlushed = await within(flushed, FLUSH_TIMEOUT_MS);
     const now = Math.round(epochMsOf(clock) + clock.now());
-    const query = queryOf(request, now, rules);
+    const query = queryOf(request, { now, rules, firstTermMs: [...terms.values()][0]?.from ?? 0 });
     const results = await this.#collect(query);
     const { periods, gaps } = this.#coverage(results, query, request.since !== undefined);
     const late = { from: now, to: now, message: "The latest entries have not been written yet." };
@@ -120,10 +120,18 @@ export class HistoryQueries {
       : [];
     const all = joinParts(found, parts)
       .filter(({ requested, ended = Infinity }) => requested <= until && ended >= since)
-      .map((entry) => withDurations(entry, query.now));
-    const incidents = notable ? all.filter(isIncident).sort((a, b) => b.ended! - a.ended!) : [];
-    const losses = incidents.filter(({ outcome }) => LOSS_OUTCOMES.includes(outcome));
-    const chosen = new Set(firstPage([...new Set([...losses, ...incidents, ...all.toReversed()])], limit));
+      .map((entry) => withDurations(entry, query.now))
+      // A restored request was stored as notable, because its length was not known yet.
+      .filter(({ waited, held = 0, outcome }) =>
+        !notable || waited + held >= NOTABLE_MS || !ORDINARY_OUTCOMES.includes(outcome)
+      );
+    const latestOf = (severity: string) =>
+      notable
+        ? all.filter((entry) => severityOf(entry) === severity).sort((a, b) => b.ended! - a.ended!)
+        : [];
+    const chosen = new Set(
+      firstPage([...new Set([...latestOf("loss"), ...latestOf("failure"), ...all.toReversed()])], limit),
+    );
     const entries = all.filter((entry) => chosen.has(entry));
     const isCut = results.some(({ entries = [] }) => distinct(entries).length >= query.limit);
     return { entries, more: entries.length < all.length || isCut };
@@ -177,13 +185,16 @@ export class HistoryQueries {
   }
 }
 
-function queryOf(request: HistoryRequest, now: number, rules: Query["rules"]): Query {
+function queryOf(
+  request: HistoryRequest,
+  { now, rules, firstTermMs }: Pick<Query, "now" | "rules"> & { readonly firstTermMs: number },
+): Query {
   const { op, limit } = request;
   const until = Math.min(request.until ?? now, now);
   // The parts of a restored request are joined, so fetch more than the limit.
   const query = { ...request, since: request.since ?? 0, until, now, limit: 2 * limit + 1, rules };
   if (op !== "overview") return query;
-  const { since = until - DAY_MS } = request;
+  const { since = Math.min(until, Math.max(until - DAY_MS, firstTermMs)) } = request;
   const fits = (stepMs: number) => Math.floor(until / stepMs) - Math.floor(since / stepMs) < limit;
   let stepMs = STEPS_MS.find(fits) ?? DAY_MS;
   while (!fits(stepMs)) stepMs *= 2;
@@ -204,8 +215,15 @@ function rank(
 function addUp(results: readonly QueryResult[]): HistoryOverview["buckets"] {
   const buckets = results.flatMap(({ buckets = [] }) => buckets);
   return [...Map.groupBy(buckets, ({ from }) => from)].map(([from, parts]) => {
-    const sum = (field: "holds" | "waits" | "losses") => parts.reduce((sum, part) => sum + part[field], 0);
-    return { from, holds: sum("holds"), waits: sum("waits"), losses: sum("losses") };
+    const sum = (field: "holds" | "waits" | "failures" | "losses") =>
+      parts.reduce((sum, part) => sum + part[field], 0);
+    return {
+      from,
+      holds: sum("holds"),
+      waits: sum("waits"),
+      failures: sum("failures"),
+      losses: sum("losses"),
+    };
   });
 }
 

@@ -6,7 +6,7 @@
  *
  * @module
  */
-import { type HistoryOutcome, isIncident } from "../../client/protocol/history.ts";
+import { type HistoryOutcome, severityOf } from "../../client/protocol/history.ts";
 import type { HistoryBlocker, HistoryGap } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import type { Ending } from "../lock/commands.ts";
@@ -25,8 +25,8 @@ import {
 } from "./entries.ts";
 
 /** A request that takes this long, from its arrival to its end, is notable. */
-const NOTABLE_MS = 1_000;
-const ORDINARY_OUTCOMES: readonly HistoryOutcome[] = [
+export const NOTABLE_MS = 1_000;
+export const ORDINARY_OUTCOMES: readonly HistoryOutcome[] = [
   "released",
   "converted",
   "closed",
@@ -46,7 +46,8 @@ const BUCKET_HEADROOM: Readonly<Record<Importance, number>> = {
   [IMPORTANCE.routine]: 9_000,
   [IMPORTANCE.contended]: 6_000,
   [IMPORTANCE.notable]: 2_000,
-  [IMPORTANCE.incident]: 0,
+  [IMPORTANCE.failure]: 1_000,
+  [IMPORTANCE.loss]: 0,
 };
 /** These bound the time that one flush takes. The remaining requests wait for the next one. */
 const FINISHED_PER_FLUSH_MAX = 4_000;
@@ -149,7 +150,7 @@ export class HistoryRecorder implements TableObserver {
     const now = this.#options.clock.now();
     const progress = this.#take(waiter) ?? newProgress(waiter.sinceMs);
     const { key, requestedMs } = progress;
-    const importance = importanceOf(progress, ending.outcome, now);
+    const importance = importanceOf(progress, { outcome: ending.outcome, kind: requestOf(waiter).kind }, now);
     // A request that was written as unfinished must be completed, whatever the load.
     if (key === undefined && this.#bucket <= BUCKET_HEADROOM[importance]) {
       const dropped = this.#dropped ??= { importance, sinceMs: requestedMs };
@@ -303,9 +304,14 @@ function newProgress(requestedMs: number): Progress {
   };
 }
 
-function importanceOf(progress: Progress, outcome: HistoryOutcome, now: number): Importance {
+function importanceOf(
+  progress: Progress,
+  { outcome, kind }: Pick<RecordedEntry, "outcome" | "kind">,
+  now: number,
+): Importance {
   const { requestedMs, grantedMs, restoredMs, wasBlocked } = progress;
-  if (isIncident({ granted: grantedMs, outcome })) return IMPORTANCE.incident;
+  const severity = severityOf({ granted: grantedMs, outcome, kind });
+  if (severity) return IMPORTANCE[severity];
   // The part before a restart was written as unfinished, and so is notable too.
   const isLong = now - requestedMs >= NOTABLE_MS || restoredMs !== undefined;
   if (isLong || !ORDINARY_OUTCOMES.includes(outcome)) return IMPORTANCE.notable;

@@ -163,9 +163,10 @@ export class Jobs implements TableObserver {
         this.#report({ ...stored, record: withDeadHolder(stored.record) });
       }
     }
-    // REST callers need not declare the kind.
-    this.#annotate(caller, request.lock, { kind: "job" });
     const { skipped, warning } = start;
+    const reportedAs = skipped && { outcome: "released", why: `run skipped: ${skipped}` } as const;
+    // REST callers need not declare the kind.
+    this.#annotate(caller, request.lock, { kind: "job", reportedAs });
     if (skipped === "postdated") log.warn("job.postdated", { name, warning });
     if (stored && scheduleText(stored.record.schedule) !== scheduleText(record.schedule)) {
       log.warn("job.schedule_changed", { name, warning });
@@ -176,11 +177,11 @@ export class Jobs implements TableObserver {
   #finish(caller: Caller, request: Checked<"finishJob">): JobResponse {
     this.#recordOutcome(request, this.#requireHolder(caller, request.lock));
     const { lock, outcome, exitCode } = request;
-    if (outcome === "timed-out") this.#annotate(caller, lock, { failure: { outcome } });
+    if (outcome === "timed-out") this.#annotate(caller, lock, { reportedAs: { outcome } });
     else if (outcome !== "succeeded") {
       const cause = exitCode === undefined ? undefined : `exit code ${exitCode}`;
       const why = outcome === "interrupted" ? outcome : cause;
-      this.#annotate(caller, lock, { failure: { outcome: "failed", why } });
+      this.#annotate(caller, lock, { reportedAs: { outcome: "failed", why } });
     }
     return { lock };
   }

@@ -54,8 +54,11 @@ export interface Notes {
   readonly user?: ClientProfile | undefined;
   /** How long after the grant a lease was last used. */
   readonly usedAfterMs?: number | undefined;
-  /** What a release of the lock is reported as: a job's failed run, or an expiry that its holder has seen. */
-  readonly failure?: Ending | undefined;
+  /**
+   * What a release of the lock is reported as: a job's skipped or failed run, or an expiry that its holder
+   * has seen.
+   */
+  readonly reportedAs?: Ending | undefined;
 }
 
 /** Requests a lock. */

@@ -78,7 +78,7 @@ export class Observers implements TableObserver {
 
   onEnd(waiter: Waiter, ending: Ending): void {
     if (waiter.state === "held" && (ending === RELEASED || ending === CLOSED)) {
-      ending = requestOf(waiter).command.failure ?? ending;
+      ending = requestOf(waiter).command.reportedAs ?? ending;
     }
     for (const observer of this.#all) observer.onEnd?.(waiter, ending);
     if (ending === RELEASED || waiter.state !== "held" || !LOSS_OUTCOMES.includes(ending.outcome)) return;

@@ -408,12 +408,12 @@ export class LockTable {
     const held = this.#held(command, "release");
     if (!held) return;
     const { session, request, lock } = command;
-    if (command.hasExpired && !held.command.failure) {
-      const failure = endingOfLoss(
+    if (command.hasExpired && !held.command.reportedAs) {
+      const reportedAs = endingOfLoss(
         held,
         held.endsMs < Infinity && held.endsMs === maxHoldEndMs(held) ? "max-hold" : "expired",
       );
-      this.annotate(held, { failure });
+      this.annotate(held, { reportedAs });
     }
     this.#end(held, RELEASED);
     this.#emit({ type: "released", session, request, lock });
@@ -952,7 +952,7 @@ export class LockTable {
       yieldNotice: undefined,
       ttlMs: undefined,
       kind: ended.kind,
-      failure: undefined,
+      reportedAs: undefined,
     };
     const kept = new LockRequest(session, command, arrival, sinceMs);
     kept.state = "held";
@@ -1011,7 +1011,8 @@ export class LockTable {
     cause?: Omit<Ending, "outcome">,
   ): void {
     for (const entry of entries) {
-      const ending = endingOfLoss(entry.request, reason, cause);
+      const why = reason === "expired" ? `not renewed for ${entry.request.ttlMs / 1_000} s` : undefined;
+      const ending = endingOfLoss(entry.request, reason, cause ?? { why });
       this.#end(entry.request, ending);
       this.#responder.lost(entry, reason, cause?.why, ending.outcome === "elapsed");
       if (entry.request.isKept) this.endSession(entry.request.session.id, now);

@@ -100,6 +100,8 @@ test("[P-130] each way of losing a lock has its own outcome, and is logged", asy
   equal(entries.length, 5);
   for (const { name, outcome } of [...entries, ...losses]) equal(outcome, name);
   deepEqual([entries[0]!.by, entries[0]!.why], ["bob@app2[2] as anonymous", "stuck"]);
+  equal(entries[2]!.why, "not renewed for 0.1 s");
+  deepEqual(await summary(bob, { client: "bob" }), ["broken EX broken", "kicked EX kicked"]);
 });
 
 test("[P-130] failed waits are recorded with their blocker", async ({ alice, bob }) => {
@@ -208,6 +210,18 @@ test("[P-131] a loss stays among the notable entries after many others", async (
 
   const { entries, more } = await alice.history({ notable: true, limit: 10 });
   deepEqual([entries[0]!.name, entries.length, more], ["lost", 10, true]);
+});
+
+test("[P-131] [P-156] a failed wait stays visible among long holds, and a skipped job says so", async ({ alice, bob }) => {
+  await alice.acquire("busy");
+  await rejects(bob.acquire("busy", { wait: 1 }));
+  await Promise.all(Array.from({ length: 50 }, (_, index) => alice.acquire(`held/${index}`)));
+  for (const client of [alice, bob]) await client.once("job", { every: "1d" }, () => {});
+
+  equal((await summary(alice, { notable: true, limit: 5 }))[0], "busy EX timed-out");
+  equal((await alice.overview()).buckets.reduce((sum, { failures }) => sum + failures, 0), 1);
+  const { entries } = await alice.history({ name: "job" });
+  deepEqual(entries.map(({ why }) => why), [undefined, "run skipped: succeeded"]);
 });
 
 test("[P-155] a lease shows the client that has used it last", async ({ alice, bob, losses, open }) => {
@@ -330,7 +344,11 @@ test("[P-156] an overview counts holds, waits and losses in each interval", asyn
   await waiter;
   await alice.request("team/secret", () => {});
   const totals = async (client: Client) => {
-    const { step, buckets } = await client.overview({ name: "team/*", limit: 50 });
+    const { step, buckets } = await client.overview({
+      name: "team/*",
+      since: Date.now() - 86_400_000,
+      limit: 50,
+    });
     deepEqual([step, buckets.length], [1_800_000, 49]);
     return (["holds", "waits", "losses"] as const).map((field) =>
       buckets.reduce((sum, each) => sum + each[field], 0)

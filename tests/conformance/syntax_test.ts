@@ -88,7 +88,7 @@ Deno.test("[P-171] a pattern reveals only readable names, and is denied if it ca
   deepEqual(await selections(team, "team/"), everywhere("team/open"));
   deepEqual(await selections(team, "star*"), everywhere("star*"));
   deepEqual(await selections(team, "star\\*"), everywhere("star*"));
-  for (const name of ["team/secret", "team/secre\\t", "other/", "other*", "star"]) {
+  for (const name of ["team/secret", "team\\/secret", "other/", "other*", "star"]) {
     for (
       const query of [() => team.list({ name }).next(), () => team.jobs({ name }), () => team.top({ name })]
     ) {

@@ -541,7 +541,7 @@ const PARAMETERS = {
   pattern: parameter(
     "query",
     "name",
-    "A name pattern: `*` matches any text, `\\` makes the next character literal, and a trailing `/` means `/*`",
+    "A name pattern: `*` matches any text, `\\` escapes `*`, `/` or itself, and a trailing `/` means `/*`",
   ),
   since: parameter("query", "since", "The start of the time range", TIME_OR_AGE),
   until: parameter("query", "until", "The end of the time range", TIME_OR_AGE),

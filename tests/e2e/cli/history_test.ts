@@ -156,5 +156,9 @@ Deno.test("[P-134] a lease that is released just before a crash is never shown b
   match(output, /lease .* (unknown after a server failure|released)\n[^]*lease .*successor.* still held/);
   match(errors, /Incomplete from .* crashed or was replaced/);
   match((await runCommand(second.url, ["who", "deploy"])).output, /KIND .* LAST USED\ndeploy +lease +held/);
-  match((await runCommand(second.url, ["history", "--overview"])).output, /HOLDS +WAITS +LOSSES\n/);
+  match((await runCommand(second.url, ["history", "--overview"])).output, /HOLDS +WAITS +FAILURES +LOSSES\n/);
+  match((await runCommand(second.url, ["sessions"])).output, / lease +\d/);
+
+  equal((await runCommand(second.url, ["lock", "slow", "--max-hold=2s", "--", "sleep", "10"])).code, 76);
+  match((await runCommand(second.url, ["history", "slow"])).output, /timed out at maxHold/);
 });

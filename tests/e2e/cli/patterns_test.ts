@@ -48,7 +48,7 @@ Deno.test("break previews 5,000 leases, needs --yes without a terminal, and rele
   }
   const run = (...args: string[]) => runCommand(daemon.url, ["break", "leak/", ...args]);
   const preview = await run("--dry-run", "--yes", "--reason=bug");
-  deepEqual([preview.code, preview.output.match(/^leak\/\d+ +EX +\d+ /gm)?.length], [0, 5_000]);
+  deepEqual([preview.code, preview.output.match(/^leak\/\d+ +lease +EX +\d+ /gm)?.length], [0, 5_000]);
   const refused = await run("--reason=bug");
   equal(refused.code, 64);
   match(refused.errors, /leak\/4999 [^]*Pass --yes/);

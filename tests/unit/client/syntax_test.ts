@@ -5,7 +5,7 @@ import { durationMs, parseDuration } from "../../../client/protocol/duration.ts"
 import { escapeName, escapePrefix, NamePattern } from "../../../client/protocol/pattern.js";
 
 Deno.test("[P-170] a pattern has wildcards, escapes and a trailing slash", () => {
-  const names = ["a", "aa", "aba", "a*", "a\\", "a/", "a/b", "a/b/c", "b/a/c", "😀"];
+  const names = ["a", "aa", "aba", "a*", "a\\", "a/", "a/b", "a/b/c", "b/a/c", "😀", "App\\Job"];
   const expected = {
     "*": names,
     "a": ["a"],
@@ -19,7 +19,8 @@ Deno.test("[P-170] a pattern has wildcards, escapes and a trailing slash", () =>
     "a/": ["a/", "a/b", "a/b/c"],
     "a\\/": ["a/"],
     "*/*/": ["a/b/c", "b/a/c"],
-    "\\😀": ["😀"],
+    "😀": ["😀"],
+    "App\\Job": ["App\\Job"],
   };
   for (const [text, matching] of Object.entries(expected)) {
     deepEqual(names.filter((name) => new NamePattern(text).matches(name)), matching, text);

@@ -52,13 +52,13 @@ function open(options: Partial<ArchiveOptions> = {}) {
 
 Deno.test("[P-134] a full history deletes losses last, and keeps recording when it is full of them", () => {
   using archive = open();
-  archive.write("lost", 1, 1, IMPORTANCE.incident);
+  archive.write("lost", 1, 1, IMPORTANCE.loss);
   for (let time = 2; time < 30; time++) archive.write("long", time, 500, IMPORTANCE.notable);
   ok(archive.names().includes("lost"));
 
-  for (let time = 30; time < 60; time++) archive.write("many losses", time, 500, IMPORTANCE.incident);
+  for (let time = 30; time < 60; time++) archive.write("many losses", time, 500, IMPORTANCE.loss);
   archive.write("recent", 60);
-  for (let time = 61; time < 64; time++) archive.write("many losses", time, 50, IMPORTANCE.incident);
+  for (let time = 61; time < 64; time++) archive.write("many losses", time, 50, IMPORTANCE.loss);
   deepEqual(archive.names(), ["many losses", "recent"]);
 });
 

@@ -47,7 +47,8 @@ function afterFailover(restored: Partial<RecordedEntry>) {
   });
   const request = { id: 1, name: "*", limit: 10 };
   return Object.assign(stack, {
-    history: () => queries.execute({ ...request, op: "history" }, null) as Promise<HistoryPage>,
+    history: (notable = false) =>
+      queries.execute({ ...request, op: "history", notable }, null) as Promise<HistoryPage>,
     top: () => queries.execute({ ...request, op: "top" }, null) as Promise<TopPage>,
   });
 }
@@ -59,6 +60,18 @@ Deno.test("[P-134] [P-135] a restored lock is one entry and one grant, and the g
   deepEqual(entries.map(({ granted, outcome }) => [granted, outcome]), [[1_500, "held"]]);
   deepEqual(gaps.map(({ from, to }) => [from, to]), [[LAST_SEEN, TAKEOVER]]);
   deepEqual((await servers.top()).names.map(({ grants }) => grants), [1]);
+});
+
+Deno.test("[P-131] a restored hold is notable only if it is long", async () => {
+  using servers = afterFailover({
+    token: 1,
+    request: 2,
+    requested: 19_900,
+    granted: 19_900,
+    ended: 20_000,
+    outcome: "released",
+  });
+  deepEqual((await servers.history(true)).entries.map(({ request }) => request), [1]);
 });
 
 Deno.test("[P-134] an attempt that began in a gap does not overlap the one that it has replaced", async () => {
