@@ -121,13 +121,13 @@ export class HistoryView {
         page.more && !notable ? this.#api.history({ ...entryQuery, notable: "true" }) : page,
       ]);
       if (load !== this.#loads) return;
-      // Losses must not drop out of view when there are too many entries.
-      const losses = page.more || notable ? notablePage.entries.filter(isLoss) : [];
-      const others = losses.length > 0 ? page.entries.filter((entry) => !isLoss(entry)) : page.entries;
-      const listed = [...others, ...losses];
+      // Failures must not drop out of view when there are too many entries.
+      const failures = page.more || notable ? notablePage.entries.filter(isFailure) : [];
+      const others = failures.length > 0 ? page.entries.filter((entry) => !isFailure(entry)) : page.entries;
+      const listed = [...others, ...failures.toSorted((a, b) => severityOf(a) - severityOf(b))];
       const drawn = { ...page, entries: listed.toSorted((a, b) => a.requested - b.requested) };
       this.#showChart(drawn, overview, isRelative && !overview ? fitRange(range, drawn) : range);
-      this.#showTables({ ...page, entries: listed }, top, losses.length > 0);
+      this.#showTables({ ...page, entries: listed }, top, failures.length > 0);
       // On a phone, the tables would be many times as long as the overview.
       const isCompact = overview !== undefined && matchMedia(PHONE).matches;
       byId("top-card", HTMLDetailsElement).open = !isCompact;
@@ -231,15 +231,15 @@ export class HistoryView {
   /**
    * @param {HistoryPage} page Its last entry is listed first.
    * @param {TopPage} top
-   * @param {boolean} hasLossesFirst
+   * @param {boolean} hasFailuresFirst
    */
-  #showTables({ entries, more }, top, hasLossesFirst) {
+  #showTables({ entries, more }, top, hasFailuresFirst) {
     byId("top-card", HTMLElement).hidden = this.#isFiltered;
     byId("top-rows", HTMLElement).replaceChildren();
     appendRows("top-rows", top.names.map(topRow));
     this.#unlisted = entries.toReversed();
     const count = `${formatCount(entries.length)}${more ? "+" : ""}`;
-    setText(byId("entry-count", HTMLElement), hasLossesFirst ? `${count}, losses first` : count);
+    setText(byId("entry-count", HTMLElement), hasFailuresFirst ? `${count}, failures first` : count);
     byId("entry-rows", HTMLElement).replaceChildren();
     this.#listMore();
   }
@@ -252,6 +252,16 @@ export class HistoryView {
   #now() {
     return Math.round(this.#api.clock.at(Date.now()));
   }
+}
+
+/**
+ * Rates a failure: a loss is highest, then a job's failed run, then a failed wait or an interrupted hold.
+ *
+ * @param {HistoryEntry} entry
+ */
+function severityOf(entry) {
+  if (isLoss(entry)) return 2;
+  return entry.granted !== undefined && ["failed", "timed-out"].includes(entry.outcome) ? 1 : 0;
 }
 
 /** @param {TimeRange} range */

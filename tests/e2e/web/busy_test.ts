@@ -59,9 +59,25 @@ test("a loss stays visible after 1,100 slow holds", async ({ client, visit }) =>
   await tab.page.click("#recent a");
   await tab.shows("#entry-rows tr", /ledger .* broken by shop/);
   await tab.page.click("#history-notable");
-  await tab.shows("#entry-count", /^501\+, losses first$/);
+  await tab.shows("#entry-count", /^501\+, failures first$/);
   await tab.shows("#entry-rows tr", /ledger .* broken by shop/);
   await tab.check();
+});
+
+test("failed jobs and failed waits are listed before later healthy holds", async ({ client, open, visit }) => {
+  await loseLock(client, "ledger");
+  await client.once("nightly", { every: "1d" }, () => Promise.reject(new Error("disk full"))).catch(() => {});
+  await client.acquire("account");
+  await (await open("payments")).acquire("account", { wait: "100ms" }).catch(() => {});
+  await holdMany(client, 30, 1_200);
+  const failuresFirst =
+    /^\S+ \S+ ledger .* broken .* nightly .* failed .* account payments .* timed out .* order/;
+  const notable = await visit({ hash: "#view=history&notable=1" });
+  await notable.shows("#entry-rows", failuresFirst);
+  await holdMany(client, 600, 0);
+  const all = await visit({ hash: "#view=history" });
+  await all.shows("#entry-rows", failuresFirst);
+  await all.shows("#entry-count", "failures first");
 });
 
 test("5,000 locks are one screen of overview, which zooms in to the timeline", async ({ client, visit }) => {
