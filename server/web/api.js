@@ -125,10 +125,11 @@ export class Api {
    *
    * @param {string} name
    * @param {number} limit
+   * @param {{ readonly notable?: boolean }} [options] With `notable`, the latest losses take precedence.
    */
-  async latestHolds(name, limit) {
+  async latestHolds(name, limit, { notable = false } = {}) {
     try {
-      return (await this.history({ name, limit, granted: "true" })).entries;
+      return (await this.history({ name, limit, granted: "true", notable: String(notable) })).entries;
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
       return [];

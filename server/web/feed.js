@@ -72,7 +72,12 @@ export class Feed {
   async seed(board, api) {
     if (this.#isSeeded) return;
     this.#isSeeded = true;
-    const holds = await api.latestHolds("*", BURST_MAX);
+    // The latest holds are those requested last, so they can omit a long hold that was lost just now.
+    const [latest, notable] = await Promise.all([
+      api.latestHolds("*", BURST_MAX),
+      api.latestHolds("*", BURST_MAX, { notable: true }),
+    ]);
+    const holds = [...latest.filter((entry) => !isLoss(entry)), ...notable.filter(isLoss)];
     if (this.#pending.length > 0 || this.#rows.childElementCount > 0) return;
     /** @type {BoardEvent[]} */
     const events = holds.flatMap(endOf);

@@ -119,6 +119,17 @@ test("5,000 locks are one screen of overview, which zooms in to the timeline", a
   await tab.check();
 });
 
+test("the event feed starts with a recent loss of a lock that was acquired long before", async ({ client, visit }) => {
+  const { token } = await client.acquire("ledger");
+  await holdMany(client, 50, 0);
+  await pause(20);
+  await client.break("ledger", { token, reason: "stuck" });
+  await loseLock(client, "schema");
+  const tab = await visit();
+  await tab.shows("#feed-rows", /lost schema .* lost ledger .* released order/);
+  equal(await tab.count("#feed-rows [data-event=lost]"), 2);
+});
+
 test("gaps are marked on the overview, and share one warning", async ({ client, visit }) => {
   await holdMany(client, 600, 0);
   const before = `{
