@@ -379,7 +379,9 @@ class SessionRow {
     const state = transport === "lease" ? "lease" : connection;
     this.#state.dataset["state"] = state;
     const expiryText = expires === undefined ? "" : `, expires in ${duration(expires - now)}`;
-    const graceText = grace === undefined || expires !== undefined ? "" : `, grace period ${duration(grace)}`;
+    // A lease ends with its TTL. The grace period of its session is only an internal upper bound.
+    const hasGrace = grace !== undefined && expires === undefined && state !== "lease";
+    const graceText = hasGrace ? `, grace period ${duration(grace)}` : "";
     setText(this.#state, `${state}${expiryText}${graceText}`);
     setText(this.#age, shortDuration(now - since));
     setText(this.#locks, formatCount(locks));

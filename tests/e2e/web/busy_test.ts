@@ -186,6 +186,7 @@ test("a lease shows its last user and its creator, and is never connected", asyn
   await tab.page.click("#views >> text=Server");
   await tab.shows("#sessions-count", /^3$/);
   equal((await tab.text("#session-rows")).match(/connected/g)?.length, 2);
+  equal(await tab.text("#session-rows [data-state=lease]"), "lease");
   await client.break("export", { token, reason: "dead" });
   await tab.page.click("#views >> text=History");
   await tab.shows("#entry-rows", /export lease, created by shop at app1 worker .* broken/);
