@@ -7,6 +7,8 @@
 /** @import { Api } from "./api.js" */
 import { ApiError } from "./api.js";
 import { byId, element, replaceAll, setText } from "./element.js";
+import { dateAndTime } from "./history_text.js";
+import { escapeName } from "./pattern.js";
 import { linkTo } from "./route.js";
 import { duration, formatCount, plural, shortDuration } from "./format.js";
 
@@ -105,10 +107,11 @@ export class JobPanel {
     const { name, status, nextDue, lastSuccess, runs } = job;
     const when = scheduleText(job);
     const description = `${when} (${job.tz})`;
+    const link = element("a", { href: linkTo("history", { name: escapeName(name) }) }, "History");
     const history = element(
       "td",
       { colspan: 6 },
-      element("p", { class: "hint" }, description),
+      element("p", { class: "hint" }, `${description} `, link),
       ...pauseNotice(job),
       element("ol", {}, ...runs.map(runItem)),
     );
@@ -206,7 +209,7 @@ function timeOf(at, isDue = false) {
     class: "num",
     "data-at": at,
     "data-due": isDue,
-    title: new Date(at).toLocaleString(),
+    title: dateAndTime(at),
   });
 }
 
@@ -221,5 +224,5 @@ function outcomeText({ outcome, exitCode, by, host = by }) {
 function runText(run) {
   const took = run.duration === undefined ? "" : ` after ${duration(run.duration)}`;
   const attempt = run.attempt > 1 ? ` (attempt ${run.attempt})` : "";
-  return `${new Date(run.start).toLocaleString()}: ${outcomeText(run)}${took}${attempt}`;
+  return `${dateAndTime(run.start)}: ${outcomeText(run)}${took}${attempt}`;
 }

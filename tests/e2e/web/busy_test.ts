@@ -175,6 +175,17 @@ test("standbys and waits for a job raise no alarm", async ({ daemon, client, ope
   }
 });
 
+test("a job's runs have the history's time format, and link to the history", async ({ client, visit }) => {
+  await client.once("nightly", { every: "1d" }, () => {});
+  await client.acquire("other");
+  const tab = await visit({ hash: "#view=jobs&job=nightly" });
+  await tab.shows("#job-rows .details li", /^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d: succeeded on app1/);
+  await tab.page.click("#job-rows .details >> text=History");
+  await tab.shows("#entry-rows", "nightly job");
+  doesNotMatch(await tab.text("#entry-rows"), /other/);
+  await tab.check();
+});
+
 test("a lease shows its last user and its creator, and is never connected", async ({ client, open, visit }) => {
   const { key, token } = await client.lease("export", { ttl: "1h" });
   const worker = await open("worker");
