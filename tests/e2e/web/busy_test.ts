@@ -59,9 +59,25 @@ test("a loss stays visible after 1,100 slow holds", async ({ client, visit }) =>
   await tab.page.click("#recent a");
   await tab.shows("#entry-rows tr", /ledger .* broken by shop/);
   await tab.page.click("#history-notable");
-  await tab.shows("#entry-count", /^501\+, losses first$/);
+  await tab.shows("#entry-count", /^501\+, failures first$/);
   await tab.shows("#entry-rows tr", /ledger .* broken by shop/);
   await tab.check();
+});
+
+test("failed jobs and failed waits are listed before later healthy holds", async ({ client, open, visit }) => {
+  await loseLock(client, "ledger");
+  await client.once("nightly", { every: "1d" }, () => Promise.reject(new Error("disk full"))).catch(() => {});
+  await client.acquire("account");
+  await (await open("payments")).acquire("account", { wait: "100ms" }).catch(() => {});
+  await holdMany(client, 30, 1_200);
+  const failuresFirst =
+    /^\S+ \S+ ledger .* broken .* nightly .* failed .* account payments .* timed out .* order/;
+  const notable = await visit({ hash: "#view=history&notable=1" });
+  await notable.shows("#entry-rows", failuresFirst);
+  await holdMany(client, 600, 0);
+  const all = await visit({ hash: "#view=history" });
+  await all.shows("#entry-rows", failuresFirst);
+  await all.shows("#entry-count", "failures first");
 });
 
 test("5,000 locks are one screen of overview, which zooms in to the timeline", async ({ client, visit }) => {
@@ -101,6 +117,17 @@ test("5,000 locks are one screen of overview, which zooms in to the timeline", a
   equal(await tab.count("#timeline .mark.lost"), 1);
   equal(await tab.page.evaluate("document.activeElement.id"), "history-zoom-out");
   await tab.check();
+});
+
+test("the event feed starts with a recent loss of a lock that was acquired long before", async ({ client, visit }) => {
+  const { token } = await client.acquire("ledger");
+  await holdMany(client, 50, 0);
+  await pause(20);
+  await client.break("ledger", { token, reason: "stuck" });
+  await loseLock(client, "schema");
+  const tab = await visit();
+  await tab.shows("#feed-rows", /lost schema .* lost ledger .* released order/);
+  equal(await tab.count("#feed-rows [data-event=lost]"), 2);
 });
 
 test("gaps are marked on the overview, and share one warning", async ({ client, visit }) => {
@@ -148,6 +175,17 @@ test("standbys and waits for a job raise no alarm", async ({ daemon, client, ope
   }
 });
 
+test("a job's runs have the history's time format, and link to the history", async ({ client, visit }) => {
+  await client.once("nightly", { every: "1d" }, () => {});
+  await client.acquire("other");
+  const tab = await visit({ hash: "#view=jobs&job=nightly" });
+  await tab.shows("#job-rows .details li", /^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d: succeeded on app1/);
+  await tab.page.click("#job-rows .details >> text=History");
+  await tab.shows("#entry-rows", "nightly job");
+  doesNotMatch(await tab.text("#entry-rows"), /other/);
+  await tab.check();
+});
+
 test("a lease shows its last user and its creator, and is never connected", async ({ client, open, visit }) => {
   const { key, token } = await client.lease("export", { ttl: "1h" });
   const worker = await open("worker");
@@ -159,6 +197,7 @@ test("a lease shows its last user and its creator, and is never connected", asyn
   await tab.page.click("#views >> text=Server");
   await tab.shows("#sessions-count", /^3$/);
   equal((await tab.text("#session-rows")).match(/connected/g)?.length, 2);
+  equal(await tab.text("#session-rows [data-state=lease]"), "lease");
   await client.break("export", { token, reason: "dead" });
   await tab.page.click("#views >> text=History");
   await tab.shows("#entry-rows", /export lease, created by shop at app1 worker .* broken/);
