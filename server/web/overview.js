@@ -1,6 +1,6 @@
 /**
  * Draws the totals of a range that has too many entries for a timeline: one lane of columns each for holds,
- * waits and losses. The whole chart is one control, because the columns are too narrow to be buttons.
+ * waits, failures and losses. The whole chart is one control, because the columns are too narrow to be buttons.
  *
  * @module
  */
@@ -10,7 +10,10 @@ import { byId, element, setText } from "./element.js";
 import { clockTime, formatCount, plural } from "./format.js";
 import { dateAndTime } from "./history_text.js";
 
-const LANES = /** @type {const} */ ([["holds", "Holds"], ["waits", "Waits"], ["losses", "Losses"]]);
+const LANES = /** @type {const} */ ([["holds", "Holds"], ["waits", "Waits"], ["failures", "Failures"], [
+  "losses",
+  "Losses",
+]]);
 /** How far each key moves the cursor. @type {Readonly<Record<string, number>>} */
 const MOVES = { ArrowLeft: -1, ArrowDown: -1, ArrowRight: 1, ArrowUp: 1, Home: -Infinity, End: Infinity };
 
@@ -42,7 +45,7 @@ export class Overview {
 
   /** @param {HistoryOverview} overview */
   show({ buckets, step }) {
-    this.#buckets = buckets.filter(({ holds, waits, losses }) => holds + waits + losses > 0)
+    this.#buckets = buckets.filter((bucket) => LANES.some(([field]) => bucket[field] > 0))
       .sort((a, b) => a.from - b.from);
     this.#stepMs = step;
     this.#root.hidden = false;
@@ -76,9 +79,10 @@ export class Overview {
     this.#index = Math.max(0, Math.min(index, this.#buckets.length - 1));
     const bucket = this.#buckets[this.#index];
     if (!bucket) return;
-    const { from, holds, waits, losses } = bucket;
+    const { from, holds, waits, failures, losses } = bucket;
     const to = from + this.#stepMs;
-    const counts = `${plural(holds, "hold")}, ${plural(waits, "wait")}, ${formatCount(losses)} lost`;
+    const counts = `${plural(holds, "hold")}, ${plural(waits, "wait")}, ${formatCount(failures)} failed, ` +
+      `${formatCount(losses)} lost`;
     const text = `${dateAndTime(from)} to ${clockTime(to)}: ${counts}.`;
     this.#options.position(this.cursor, from, to);
     this.#root.setAttribute("aria-valuenow", String(this.#index));

@@ -86,7 +86,7 @@ test("5,000 locks are one screen of overview, which zooms in to the timeline", a
   // At a higher rate, the history would drop entries.
   for (let round = 0; round < 10; round++) await holdMany(client, 500, 500, `order/${round}`);
   const phone = await visit({ ...PHONE, hash: "#view=history", colorScheme: "dark" });
-  await phone.shows("#overview", "Holds 5,001 Waits 0 Losses 1");
+  await phone.shows("#overview", "Holds 5,001 Waits 0 Failures 0 Losses 1");
   const size =
     "[document.documentElement.scrollWidth, document.querySelector('main').getBoundingClientRect().bottom]";
   const [width, height] = await phone.page.evaluate<[number, number]>(size);
