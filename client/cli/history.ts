@@ -66,7 +66,7 @@ export async function history(args: ParsedArgs): Promise<void> {
   });
 }
 
-/** Counts holds, waits and losses over time. Quiet intervals are left out. */
+/** Counts holds, waits, failures and losses over time. Quiet intervals are left out. */
 async function overview(args: ParsedArgs): Promise<void> {
   const unused = ["token", "client", "notable", "at"].find((option) => args.has(option));
   if (unused) throw new UsageError(`Cannot combine --overview with --${unused}.`);

@@ -1,6 +1,6 @@
 /**
  * Draws the totals of a range that has too many entries for a timeline: one lane of columns each for holds,
- * waits, failures and losses. The whole chart is one control, because the columns are too narrow to be buttons.
+ * waits, failures and losses. The whole chart is one control, because its columns are too narrow for buttons.
  *
  * @module
  */

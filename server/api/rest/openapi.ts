@@ -261,7 +261,7 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     refusals: ["UNSUPPORTED", ...STORE],
   }),
   operation("getOverview", "GET /v1/overview", {
-    summary: "Count holds, waits and losses over time",
+    summary: "Count holds, waits, failures and losses over time",
     description: "Returns at most `limit` intervals. The default range is the last 24 hours.",
     parameters: ["pattern", "since", "until", "limit"],
     response: "Overview",
