@@ -1,5 +1,6 @@
 // `distrilock lock` in a terminal: Ctrl-C, Ctrl-Z and prompts work as they do without it.
 import { doesNotMatch, equal, match, ok } from "node:assert/strict";
+import { existsSync } from "node:fs";
 import { type Client, connect } from "../../../client/mod.ts";
 import { SAME_SIGNAL_MS } from "../../../server/cli/serve.ts";
 import { HeartbeatTree } from "../../support/faults/heartbeat_tree.ts";
@@ -169,11 +170,14 @@ testWithFixture(
 
 testWithFixture("a daemon exits when its terminal closes", async ({ terminal, directory, shows }) => {
   const flags = ["--directory", `${directory}/own`, "--address", "127.0.0.1:0", "--http-address", "off"];
-  await terminal.type(commandArgv(["serve", ...flags]).join(" ") + "\n");
+  await terminal.type(`sh -c 'echo pid=$$; exec "$@"' sh ${commandArgv(["serve", ...flags]).join(" ")}\n`);
+  const [, pid] = await shows(/pid=(\d+)\r/);
   const [, url = ""] = await shows(/Serving locks from \S+\/own at (distrilock:\S+)\r/);
   await using client = await connect(url, { grace: 0, reconnect: false });
   await terminal[Symbol.asyncDispose]();
-  await within("the daemon exits", client.closed);
+  await within("the daemon disconnects", client.closed);
+  // A zombie has no working directory either.
+  await eventually("the daemon exits", () => !existsSync(`/proc/${pid}/cwd`));
 });
 
 testWithFixture(
