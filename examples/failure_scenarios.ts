@@ -1,5 +1,5 @@
 /**
- * Runs the failure scenarios from `docs/internals/guarantees.md` against real daemons:
+ * Runs the failure scenarios from `docs/internals/invariants.md` against real daemons:
  *
  *     deno run -A examples/failure_scenarios.ts
  *

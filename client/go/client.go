@@ -9,7 +9,7 @@
 // The client keeps its locks through reconnects, server restarts and failovers. If it cannot, it cancels the
 // holder's context before the server can grant the lock to someone else. That cannot stop a paused process
 // from acting late, so send [Lock.Token] with every write, and make the resource reject lower tokens than it
-// has seen. docs/internals/guarantees.md has the exact guarantees.
+// has seen. docs/guarantees.md has the exact guarantees.
 //
 // Like a [sync.Mutex], a lock is not reentrant, and goroutines that share a client exclude each other. A request
 // that could wait for the lock from whose context it derives fails with [ErrDeadlock].

@@ -827,7 +827,7 @@ class SessionLock implements Lock {
 
 /**
  * How long to wait for a response after `wait` expires: 1 s for the server ([I-17] in
- * `docs/internals/guarantees.md`) and 1 s for the network.
+ * `docs/internals/invariants.md`) and 1 s for the network.
  */
 export const RESPONSE_MS = 2_000;
 

@@ -1,5 +1,5 @@
 /**
- * The failure scenarios from `docs/internals/guarantees.md`.
+ * The failure scenarios from `docs/internals/invariants.md`.
  *
  * @module
  */

@@ -108,6 +108,7 @@ export const LAYERS: readonly Layer[] = [
     scope: "tools/npm/",
     mayImport: ["tools/npm/", "client/cli/", "server/main.ts", "server/agents/hook.ts"],
   },
+  { scope: "tools/docs.ts", mayImport: ["tools/", "server/api/rest/openapi.ts"] },
   { scope: "tools/", mayImport: ["tools/", "client/protocol/version.ts"] },
   { scope: "examples/", mayImport: ["examples/", "mod.ts"] },
   // Tests also cover the examples and tools.

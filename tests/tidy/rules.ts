@@ -15,7 +15,7 @@ const DOCUMENTS: Readonly<Record<string, string>> = {
   L: COMPATIBILITY,
   D: COMPATIBILITY,
   H: "docs/internals/http.md",
-  I: "docs/internals/guarantees.md",
+  I: "docs/internals/invariants.md",
 };
 
 /** Reports rules that no test cites. */

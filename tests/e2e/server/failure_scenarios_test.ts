@@ -1,4 +1,4 @@
-// Runs the example script for the failure scenarios in docs/internals/guarantees.md.
+// Runs the example script for the failure scenarios in docs/internals/invariants.md.
 import { equal, match } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 

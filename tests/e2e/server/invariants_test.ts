@@ -1,4 +1,4 @@
-// Invariants from docs/internals/guarantees.md that need a whole daemon and are not protocol rules.
+// Invariants from docs/internals/invariants.md that need a whole daemon and are not protocol rules.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { connect, LockLostError } from "../../../client/mod.ts";
 import { startDaemonProcess } from "../../support/daemon/daemon.ts";

@@ -1,5 +1,5 @@
 /**
- * Checks what applications observe against the invariants of `docs/internals/guarantees.md`. It knows nothing
+ * Checks what applications observe against the invariants of `docs/internals/invariants.md`. It knows nothing
  * about the daemons' state.
  *
  * @module
