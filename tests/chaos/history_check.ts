@@ -8,7 +8,7 @@ import type { Client, HistoryEntry, HistoryGap } from "../../client/mod.ts";
 import { conflict } from "../support/model/checker.ts";
 
 /** All processes share one clock, but each reads its offset from the wall clock separately. */
-const TOLERANCE_MS = 25;
+export const TOLERANCE_MS = 25;
 /** A hold of this length is kept under load, with a margin. */
 const LONG_MS = 1_100;
 /** How an administrator's action may end a lock while its holder releases it. */

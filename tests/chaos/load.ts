@@ -18,7 +18,7 @@ import {
 import { type Deployment, type HttpOptions, type HttpResult, Random } from "../support/model/environment.ts";
 import { Application, type Feature, NAMES } from "../support/model/workload.ts";
 import type { Ports, Store } from "./cluster.ts";
-import { compareHistory, readHistory, type Sighting } from "./history_check.ts";
+import { compareHistory, readHistory, type Sighting, TOLERANCE_MS } from "./history_check.ts";
 import { LOOPBACK } from "./network.ts";
 import type { RealWorld } from "./world.ts";
 
@@ -172,6 +172,9 @@ class FastRandom extends Random {
 }
 
 class CountingChecker extends Checker {
+  /** When each lock that is being released would have expired, in Unix milliseconds. */
+  readonly #deadlines = new WeakMap<ObservedLock, number>();
+
   constructor(readonly load: Load, deployment: Deployment, severity: Severity) {
     super(deployment, severity);
   }
@@ -204,6 +207,9 @@ class CountingChecker extends Checker {
   }
 
   override release(lock: ObservedLock, step: "begun" | "succeeded"): void {
+    if (step === "begun") this.#deadlines.set(lock, Date.now() + lock.remaining());
+    // A disconnected client's release resolves when its session expires, without having reached a server.
+    else if (Date.now() >= (this.#deadlines.get(lock) ?? Infinity) - TOLERANCE_MS) return;
     for (const sighting of this.#sightingsOf(lock)) {
       sighting.released = step === "begun"
         ? [Date.now(), Infinity]
