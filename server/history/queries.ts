@@ -262,7 +262,8 @@ function joinParts(found: readonly RecordedEntry[], parts: readonly RecordedEntr
       isFound = joined.delete(earlier) || isFound;
     } else if (earlier) {
       // The lock was converted, or got a new attempt, after the last entry that its server could write.
-      entry = { ...part, requested: earlier.ended!, granted: earlier.ended };
+      const changed = Math.max(earlier.ended!, part.requested);
+      entry = { ...part, requested: changed, granted: changed };
     }
     if (isInterrupted(entry)) interrupted.set(key, entry);
     if (isFound) joined.add(entry);

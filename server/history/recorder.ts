@@ -125,9 +125,10 @@ export class HistoryRecorder implements TableObserver {
   }
 
   onRestore(request: LockRequest): void {
-    const progress = this.#update(request, request.sinceMs);
+    const sinceMs = request.sinceMs + (request.command.changedAfterMs ?? 0);
+    const progress = this.#update(request, sinceMs);
     progress.restoredMs = this.#options.clock.now();
-    if (request.state === "held") progress.grantedMs = request.sinceMs;
+    if (request.state === "held") progress.grantedMs = sinceMs;
   }
 
   onConvert(lock: LockRequest, _mode: Mode, conversion?: Conversion): void {

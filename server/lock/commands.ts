@@ -54,6 +54,8 @@ export interface Notes {
   readonly user?: ClientProfile | undefined;
   /** How long after the grant a lease was last used. */
   readonly usedAfterMs?: number | undefined;
+  /** How long after the grant the lock was last converted, got a new attempt, or became a kept lock. */
+  readonly changedAfterMs?: number | undefined;
   /**
    * What a release of the lock is reported as: a job's skipped or failed run, or an expiry that its holder
    * has seen.

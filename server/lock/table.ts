@@ -449,6 +449,7 @@ export class LockTable {
     const changes = entry.mode !== mode;
     if (changes) {
       this.#observers.onConvert(held, mode);
+      this.#noteChange(held, now);
       entry.resource.change(entry, mode);
     }
     this.#raiseVersion(held);
@@ -485,6 +486,11 @@ export class LockTable {
     if (hasPassed) this.#observers.onPassed(held);
   }
 
+  /** Notes that a new history entry begins, so that the next active daemon knows its start. */
+  #noteChange(held: LockRequest, now: number): void {
+    this.annotate(held, { changedAfterMs: Math.round(now - held.sinceMs) });
+  }
+
   /** Gives a lock new tokens. It stays held throughout, so no waiter gets in [P-152]. */
   #startAttempt(held: LockRequest, number: number, now: number): Fault | undefined {
     const { entries, command, conversion } = held;
@@ -498,6 +504,7 @@ export class LockTable {
     this.#observers.onAttempt(held);
     const firstToken = command.attempt?.firstToken ?? Math.min(...entries.map(({ token }) => token));
     held.command = { ...command, attempt: { number, firstToken } };
+    this.#noteChange(held, now);
     for (const [index, entry] of entries.entries()) {
       // The earlier attempt has not finished, like a holder that has died.
       if (entry.valueOpen) this.#closeValue(entry, "died");
@@ -953,6 +960,7 @@ export class LockTable {
       ttlMs: undefined,
       kind: ended.kind,
       reportedAs: undefined,
+      changedAfterMs: Math.round(now - sinceMs),
     };
     const kept = new LockRequest(session, command, arrival, sinceMs);
     kept.state = "held";
@@ -1040,7 +1048,7 @@ export class LockTable {
     // Set iteration also visits the resources that the loop adds.
     for (const each of touched) {
       touched.delete(each);
-      if (each.conversions.size > 0) this.#promoteConversions(each);
+      if (each.conversions.size > 0) this.#promoteConversions(each, now);
       if (each.queue?.size && !canSkipSearch(each)) this.#promoteWaiters(each, touched, now);
       // The next waiter may be content with other slots.
       if (each.queue?.slotsMax && this.#promoteSlotWaiter(each, now)) touched.add(each);
@@ -1138,7 +1146,7 @@ export class LockTable {
     const isPending = isFree && admission === "external" && this.#isPending(conversion);
     if (admission === "external" && isTry && !isPending) {
       this.#abortConversion(conversion, this.#responder.blocked(conversion, "BUSY"));
-    } else if (admission !== "external") this.#decideConversion(conversion, admission);
+    } else if (admission !== "external") this.#decideConversion(conversion, admission, now);
     if (conversion.state === "ended") return this.#reevaluate(resource, now);
     if (isTry) conversion.dueMs = now + TRY_ADMISSION_MS;
     if (conversion.dueMs !== Infinity) this.#deadlines.add(conversion);
@@ -1152,7 +1160,7 @@ export class LockTable {
   }
 
   /** Ends a conversion with its token or an error. */
-  #decideConversion(conversion: Conversion, admission: number | Fault): void {
+  #decideConversion(conversion: Conversion, admission: number | Fault, now: number): void {
     const { resource, entry, request, id, mode } = conversion;
     if (typeof admission === "object") {
       this.#abortConversion(conversion, endingOf(admission));
@@ -1160,6 +1168,7 @@ export class LockTable {
     }
     this.#endConversion(conversion);
     this.#observers.onConvert(request, mode, conversion);
+    this.#noteChange(request, now);
     resource.change(entry, mode);
     entry.token = admission;
     entry.value = this.#admitter.values.get(resource.name);
@@ -1170,12 +1179,12 @@ export class LockTable {
   }
 
   /** Grants the conversions that are no longer blocked. */
-  #promoteConversions(resource: Resource): void {
+  #promoteConversions(resource: Resource, now: number): void {
     let refusedModes = 0;
     for (let conversion; (conversion = resource.nextConversion(refusedModes));) {
       const admission = this.#admit(conversion);
       if (admission === "external") refusedModes |= MODE_BIT[conversion.mode];
-      else this.#decideConversion(conversion, admission);
+      else this.#decideConversion(conversion, admission, now);
     }
   }
 

@@ -12,7 +12,7 @@ import { openHistory } from "../../server/history/open.ts";
 import { type LogFields, SILENT_LOG } from "../../server/runtime/log.ts";
 import { testAccessKey } from "../support/daemon/access_keys.ts";
 import { startDaemon, type StartedDaemon, temporaryDirectory } from "../support/daemon/daemon.ts";
-import { eventually } from "../support/eventually.ts";
+import { eventually, pause } from "../support/eventually.ts";
 import { connectRaw } from "../support/daemon/raw_peer.ts";
 import { RestPeer } from "../support/daemon/rest_peer.ts";
 
@@ -378,6 +378,30 @@ Deno.test("[P-135] a lease is found after a restart for as long as it is held", 
   await new RestPeer(after).request("DELETE /v1/lease", { headers: { "distrilock-key": key } });
   equal(await heldLater(), 0);
   deepEqual(await summary(client), ["deploy EX released"]);
+});
+
+Deno.test("[P-134] a restored entry without an earlier part begins at the lock's last change", async () => {
+  using directory = temporaryDirectory();
+  await using before = await startDaemon({ directory: directory.path, requires: "one server" });
+  await using holder = await connect(before.url, { reconnect: false });
+  const raised = await holder.acquire("raised", { mode: "NL" });
+  const lowered = await holder.acquire("lowered");
+  const kept = await holder.acquire("kept", { atLeast: "10m" });
+  const lease = { key: "a-key-of-the-retried-job", ttl: "10m" };
+  await holder.lease("retried", { ...lease, attempt: 1 });
+  await pause(200);
+  const changedAt = Date.now();
+  await raised.convert("EX");
+  await lowered.convert("PR");
+  await kept.release();
+  await holder.lease("retried", { ...lease, attempt: 2 });
+  await before.daemon.stop();
+
+  await using after = await startDaemon({ directory: directory.path, requires: "one server", openHistory });
+  await using client = await connect(after.url);
+  const { entries } = await client.history();
+  const names = entries.filter(({ granted }) => granted! > changedAt - 50).map(({ name }) => name);
+  deepEqual(names.sort(), ["kept", "lowered", "raised", "retried"]);
 });
 
 Deno.test("[P-135] the parts of a restored request are joined, however many there are", async () => {

@@ -117,6 +117,7 @@ const COMMAND_FIELDS = fieldsOf<SavedRequest["command"]>({
   creator: 0,
   user: 0,
   usedAfterMs: 0,
+  changedAfterMs: 0,
   reportedAs: 0,
 });
 
