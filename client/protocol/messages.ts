@@ -75,8 +75,6 @@ export type GrantResponse = ResponseByOperation["acquire"];
 export type LeaseResponse = ResponseByOperation["getLease"];
 /** Response to a cancel. */
 export type CancelResponse = ResponseByOperation["cancel"];
-/** Response to a list. */
-export type ListResponse = ResponseByOperation["list"];
 /** A lock event for a watch. */
 export type EventPush = Push & { readonly push: "event" };
 /** Notifies a watch that events were dropped. */

@@ -5,11 +5,6 @@
  */
 import { eventually } from "../eventually.ts";
 
-/** Number of open descriptors of a process. */
-export function openDescriptors(pid: number): number {
-  return [...Deno.readDirSync(`/proc/${pid}/fd`)].length;
-}
-
 /** Counts only sockets, excluding lock files and the runtime's own descriptors. */
 export function openSockets(pid: number): number {
   return openPaths(pid).filter((path) => path.startsWith("socket:")).length;
