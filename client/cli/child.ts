@@ -554,27 +554,18 @@ const WATCHED_SIGNALS: readonly NodeJS.Signals[] = IS_WINDOWS
   ? ["SIGINT", "SIGBREAK", "SIGHUP"]
   : ["SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"];
 
-/** Catches signals until {@link stop}, so that the CLI can release its lock before exiting. */
-export class SignalWatch {
-  readonly #listeners = new Map<NodeJS.Signals, () => void>();
-
-  /** Signals inherited as ignored (from nohup, or `&` in a script). These do not trigger `onSignal`. */
-  readonly ignored: readonly NodeJS.Signals[] = signalsOf("self", "SigIgn");
-
-  constructor(onSignal: (signal: NodeJS.Signals) => void) {
-    for (const signal of WATCHED_SIGNALS) {
-      // Ignored signals need a listener, too: Deno restores the default effect of some of them as soon as any
-      // signal has a listener.
-      const listener = this.ignored.includes(signal) ? () => {} : () => onSignal(signal);
-      this.#listeners.set(signal, listener);
-      process.on(signal, listener);
-    }
+/**
+ * Handles the forwarded signals for the rest of the process's life. Returns the signals that were inherited
+ * as ignored (from nohup, or `&` in a script), which do not trigger `onSignal`.
+ */
+export function watchSignals(onSignal: (signal: NodeJS.Signals) => void): readonly NodeJS.Signals[] {
+  const ignored = signalsOf("self", "SigIgn");
+  for (const signal of WATCHED_SIGNALS) {
+    // Ignored signals need a listener, too: Deno restores the default effect of some of them as soon as any
+    // signal has a listener.
+    process.on(signal, ignored.includes(signal) ? () => {} : () => onSignal(signal));
   }
-
-  /** Restores default signal handling. */
-  stop(): void {
-    for (const [signal, listener] of this.#listeners) process.off(signal, listener);
-  }
+  return ignored;
 }
 
 /** Returns the watched signals that a process ignores or catches. Empty without Linux's `/proc`. */

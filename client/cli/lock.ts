@@ -29,14 +29,14 @@ import {
   type ChildOptions,
   exitCodeOfSignal,
   readRawInvocation,
-  SignalWatch,
   WAIT_NOTICE_MS,
+  watchSignals,
   withExactBytes,
 } from "./child.ts";
 import { EXIT_CODE_BY_ERROR, EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
 import { fitToGuarantee, type LockPlan, type LockTimes, readLeadPlan, readLockPlan } from "./lock_options.ts";
 import { checkNesting, findShared, withEnclosing } from "./nesting.ts";
-import { describe, durationText, flushMessages, holderText, printMessage, quoteNames } from "./output.ts";
+import { describe, durationText, holderText, printMessage, quoteNames } from "./output.ts";
 import {
   type ClientOptions,
   LOCK_CONNECT_TIMEOUT_MS,
@@ -160,7 +160,10 @@ async function reportConnectErrors(status: StatusStream): Promise<void> {
   }
 }
 
-/** Runs `work` with signal handling, and maps a lock error or an interrupted wait to an exit code. */
+/**
+ * Runs `work` with signal handling, and maps a lock error or an interrupted wait to an exit code. The
+ * handlers stay until the process exits, so that a late signal cannot replace that exit code.
+ */
 export async function withSignals(
   plan: LockPlan,
   work: (signals: CommandSignals) => Promise<number>,
@@ -172,10 +175,6 @@ export async function withSignals(
     if (error instanceof SignalDuringWait) return exitCodeOfSignal(error.signal);
     if (!(error instanceof LockError)) throw error;
     return reportNotAcquired(error, plan);
-  } finally {
-    // Flush before removing the handlers, so that a signal during the flush cannot change the exit code.
-    await flushMessages();
-    signals.stop();
   }
 }
 
@@ -198,13 +197,12 @@ const EXIT_SIGNALS: readonly NodeJS.Signals[] = ["SIGINT", "SIGTERM", "SIGQUIT",
 /** Forwards signals to the running command. If no command is running, a signal aborts `waiting`. */
 class CommandSignals {
   readonly #waiting = new AbortController();
-  readonly #watch = new SignalWatch((signal) => this.#receive(signal));
   readonly #received = new Set<NodeJS.Signals>();
   #child: Child | undefined;
   /** Aborts when a signal arrives while no command is running. */
   readonly waiting = this.#waiting.signal;
   /** Signals that the command should inherit as ignored. */
-  readonly ignored = this.#watch.ignored;
+  readonly ignored = watchSignals((signal) => this.#receive(signal));
   /** The first termination signal that arrived while a command was running. */
   interruption: NodeJS.Signals | undefined;
 
@@ -221,11 +219,6 @@ class CommandSignals {
   requestedExit(code: number): boolean {
     return EXIT_SIGNALS.some((signal) => this.#received.has(signal)) ||
       (this.#received.has("SIGHUP") && code === exitCodeOfSignal("SIGHUP"));
-  }
-
-  /** Restores default signal handling. */
-  stop(): void {
-    this.#watch.stop();
   }
 
   #receive(signal: NodeJS.Signals): void {

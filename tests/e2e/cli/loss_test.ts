@@ -6,7 +6,7 @@ import { allProcesses, type ProcessInfo, send } from "../../../client/cli/child.
 import { type Client, connect } from "../../../client/mod.ts";
 import { testAccessKey, writeAccessKeys } from "../../support/daemon/access_keys.ts";
 import { HeartbeatTree } from "../../support/faults/heartbeat_tree.ts";
-import { type Command, commandArgv, startCommand } from "../../support/daemon/command.ts";
+import { type Command, commandArgv, startCommand, startProcess } from "../../support/daemon/command.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../../support/daemon/daemon.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { Relay } from "../../support/faults/relay.ts";
@@ -398,7 +398,7 @@ Deno.test("with the daemon down, lock exits after its command, immediately if si
   await daemon[Symbol.asyncDispose]();
   await eventually("the CLI reports the disconnect", () => command.errors.includes("Lost the connection"));
   Deno.writeTextFileSync(end, "");
-  // The command ignores an early signal, and a signal after the final message would kill the process.
+  // The command ignores an early signal, so repeat it.
   let killedMs = -Infinity;
   await eventually("a signal interrupts the release", () => {
     if (command.errors.includes('Cannot release "job": no server is responding')) return true;
@@ -408,6 +408,18 @@ Deno.test("with the daemon down, lock exits after its command, immediately if si
     return false;
   });
   equal((await within("the command exits", command.status)).code, 0);
+});
+
+Deno.test("a signal that arrives while lock or once is exiting does not replace the exit code", async () => {
+  await using daemon = await startDaemonProcess();
+  const signalAtExit = `addEventListener("unload", () => Deno.kill(Deno.pid, "SIGTERM"))`;
+  for (const args of [["lock", "job"], ["once", "job", "--every", "1d"]]) {
+    const argv = commandArgv([...args, "--server", daemon.url, "--", "sh", "-c", "exit 7"]);
+    await using command = startProcess(
+      argv.toSpliced(2, 0, `--preload=data:text/javascript;base64,${btoa(signalAtExit)}`),
+    );
+    equal((await within("the command exits", command.status)).code, 7, command.errors);
+  }
 });
 
 testLoss("[I-13] the process tree exits before the maximum hold expires", {
