@@ -4,7 +4,7 @@
  *
  * @module
  */
-import { type Command, EXIT_CODES, type OptionSpec } from "../client/cli/command.ts";
+import { type Command, EXIT_CODES, type OptionSpec, PROGRAM_OPTIONS } from "../client/cli/command.ts";
 import { SERVER_OPTIONS } from "../client/cli/commands.ts";
 import { run } from "../client/cli/main.ts";
 
@@ -204,7 +204,7 @@ if (first === "doctor" && second === "--rival") {
   const { runDaemon } = await import("./agents/daemon.ts");
   Deno.exit(await runDaemon(rest[0]!));
 } else {
-  const isServe = first.startsWith("-") && !["--help", "-h", "--version"].includes(first);
+  const isServe = first.startsWith("-") && !Object.values(PROGRAM_OPTIONS).flat().includes(first);
   const args = isServe ? ["serve", ...Deno.args] : [first, ...Deno.args.slice(1)];
   Deno.exit(await run(args, loadDaemonCommands));
 }

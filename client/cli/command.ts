@@ -304,10 +304,13 @@ function unknownOption(
   return new UsageError(message);
 }
 
-/** Suggests a replacement for a flock(1) or Consul option, or for an option placed before the command. */
+/** Suggests a replacement for another program's option, or for an option placed before the command. */
 function suggestReplacement(option: string, { name, operands }: ArgsSpec): string | undefined {
   if (name === "serve" && option === "--server") {
     return 'it after the command name, as in "distrilock ls --server URL"';
+  }
+  if (name === "serve" && ["--port", "-p", "--http-port", "--host", "--bind", "--listen"].includes(option)) {
+    return "--address HOST:PORT, or --http-address HOST:PORT for the web UI and the HTTP API";
   }
   if (!operands.includes("-- CMD")) return undefined;
   if (["-c", "--command"].includes(option)) return "-- sh -c '…'";
@@ -317,6 +320,9 @@ function suggestReplacement(option: string, { name, operands }: ArgsSpec): strin
   if (/^-n=\d+$/.test(option)) return `--slots ${option.slice(3)}`;
   return option === "--timeout" ? "--wait" : undefined;
 }
+
+/** The options that take the place of a command. Any other leading option belongs to `serve`. */
+export const PROGRAM_OPTIONS = { help: ["--help", "-h"], version: ["--version", "-v", "-V"] };
 
 /** A suggestion may differ from the input by one edit per this many letters. */
 const LETTERS_PER_EDIT = 2;

@@ -14,6 +14,7 @@ import {
   optionsOf,
   type OptionSpec,
   ParsedArgs,
+  PROGRAM_OPTIONS,
   UsageError,
 } from "./command.ts";
 import { COMMANDS } from "./commands.ts";
@@ -76,11 +77,11 @@ async function printHelpOrVersion(
   [topic]: readonly string[],
   commands: readonly Command[],
 ): Promise<boolean> {
-  if (["--version", "-V", "version"].includes(word)) {
+  if (["version", ...PROGRAM_OPTIONS.version].includes(word)) {
     await printData(`distrilock ${SOFTWARE_VERSION}\n`);
     return true;
   }
-  if (!["help", "--help", "-h"].includes(word)) return false;
+  if (!["help", ...PROGRAM_OPTIONS.help].includes(word)) return false;
   await printData(topic === undefined ? programHelp(commands) : commandHelp(find(topic, commands)));
   return true;
 }
@@ -108,8 +109,8 @@ const WIDTH = 80;
 const LEFT_MAX = 24;
 
 const PROGRAM_OPTIONS_HELP = `Options
-  -h, --help    Show this help; use COMMAND --help for a command's options
-  --version     Print the version`;
+  -h, --help     Show this help; use COMMAND --help for a command's options
+  -v, --version  Print the version`;
 
 const EXIT_CODES_HELP = `Client exit codes: 0 success, 64 usage error, 69 server unavailable, 75 lock not
 acquired, 76 lock lost, 77 permission denied. "lock" returns the exit code of

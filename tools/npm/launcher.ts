@@ -6,7 +6,7 @@
 import type { ChildProcess } from "node:child_process";
 import { constants } from "node:os";
 import process from "node:process";
-import { EXIT_CODES } from "../../client/cli/command.ts";
+import { EXIT_CODES, PROGRAM_OPTIONS } from "../../client/cli/command.ts";
 import { COMMANDS } from "../../client/cli/commands.ts";
 import { RuntimeUnavailableError, spawnDeno } from "./runtime.ts";
 
@@ -50,7 +50,7 @@ try {
 } catch (error) {
   if (!(error instanceof RuntimeUnavailableError)) throw error;
   // Without Deno, the client commands still work and need their help.
-  if (["help", "--help", "-h", "--version", "completion"].includes(command)) await runInNode();
+  if (["help", "completion", ...Object.values(PROGRAM_OPTIONS).flat()].includes(command)) await runInNode();
   console.error(`distrilock: ${error.message}`);
   process.exitCode = EXIT_CODES.unreachable;
 }

@@ -83,6 +83,8 @@ testWithFixture(
       ["lock free --server distrilock://127.0.0.1:1 --connect-timeout 1s -- echo no", 69],
       ["who held", 0],
       ["--version", 0],
+      ["-v", 0],
+      ["-V", 0],
       ["lock --help", 0],
     ];
     // Background tests inherit ignored signals, in which case a shell would spawn the command and report

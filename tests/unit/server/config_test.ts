@@ -420,6 +420,11 @@ const REFUSED: readonly Refused[] = [
     { argv: ["--keepFiles"] },
     'Unknown option --keepFiles for "serve". Did you mean --keep-files?',
   ],
+  [
+    "port flag",
+    { argv: ["--port", "8000"] },
+    'Unknown option --port for "serve". Use --address HOST:PORT, or --http-address HOST:PORT for the web UI and the HTTP API.',
+  ],
   ["short flag", { argv: ["-v"] }, 'Unknown option -v for "serve".'],
   [
     "client option before the command name",
