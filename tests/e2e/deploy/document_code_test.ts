@@ -1,10 +1,12 @@
 // Checks the code in the documentation: TypeScript is type-checked, and CLI options are compared with the
 // help.
-import { deepEqual, match, ok } from "node:assert/strict";
+import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
-import { runCommand } from "../../support/daemon/command.ts";
+import { runCommand, startProcess } from "../../support/daemon/command.ts";
 import { startDaemon, temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { RestPeer } from "../../support/daemon/rest_peer.ts";
 import { codeBlocks } from "../../support/document_code.ts";
+import { within } from "../../support/eventually.ts";
 import { hasTool, runTool } from "../../support/tools.ts";
 
 const ROOT = new URL("../../../", import.meta.url);
@@ -84,6 +86,34 @@ Deno.test("documented options of distrilock lock appear in its help", async () =
   }
   ok(commandCount >= 3, `${commandCount} commands`);
 });
+
+/** Stand-ins for the application in the first TypeScript example of a page. */
+const APPLICATION = `
+const [rebill, save, fetch] = Array(3).fill(async () => {}), db = { query: save }, sql = "", url = "";
+`;
+
+for (
+  const document of [
+    "README.md",
+    "client/README.md",
+    "docs/concepts.md",
+    "docs/guides/node.md",
+    "docs/reference/javascript.md",
+    "docs/reference/web-locks.md",
+  ]
+) {
+  Deno.test(`the first TypeScript example in ${document} exits and leaves no lock`, async () => {
+    await using daemon = await startDaemon();
+    const [example] = codeBlocks(read(document).replaceAll("```ts ignore", "```ts"), "ts");
+    const text = rooted(example!.text).replace("13123", `${daemon.tcpPort}`).replace('"make"', '"true"');
+    await using program = startProcess([Deno.execPath(), "run", "-qA", "-"], {
+      environment: { DISTRILOCK_SERVER: daemon.url },
+    });
+    await program.feed(APPLICATION + text);
+    equal((await within("the example exits", program.status)).code, 0, program.errors);
+    deepEqual((await new RestPeer(daemon).request("GET /v1/names")).body, { names: [], next: null });
+  });
+}
 
 /** Runnable examples, with their requirements and expected output. */
 const EXAMPLES = [
