@@ -7,6 +7,7 @@
  * - `--smoke` runs the smoke tests (`support/smoke.ts`), and fails if one is missing or skipped.
  * - `--store` replaces each in-process daemon (`lone`) by a standby on a directory (`directory-standby`) or
  *   on etcd (`etcd-standby`).
+ * - `--reporter=pretty` lists every test. By default, only progress, skips and failures are shown.
  * - Paths of files or folders replace the default selection. Other flags are passed to `deno test`.
  *
  * Deno loads and compiles the sources again for each test file, which costs more than most unit tests do. The
@@ -19,6 +20,7 @@ import { existsSync, globSync } from "node:fs";
 import { join, resolve } from "node:path";
 import { fileURLToPath } from "node:url";
 import { SMOKE_TAG, uncoveredAreas } from "./support/smoke.ts";
+import { printOutput } from "./support/test_output.ts";
 
 const ROOT = new URL("../", import.meta.url);
 const STORES = ["lone", "directory-standby", "etcd-standby"];
@@ -81,10 +83,17 @@ function extraJobs(): number {
 const jobs = Number(Deno.env.get("DENO_JOBS") ?? navigator.hardwareConcurrency + extraJobs());
 
 const folder = Deno.makeTempDirSync({ prefix: "distrilock-tests-" });
+const locationsPath = `${folder}/locations`;
+Deno.writeTextFileSync(
+  `${folder}/setup.js`,
+  `import { recordLocations } from "${import.meta.resolve("./support/test_output.ts")}";
+  recordLocations(${JSON.stringify(locationsPath)});`,
+);
 /** Writes a module that imports test files. Deno keeps the order of modules only within one folder. */
 function moduleOf(name: string, files: readonly string[]): string {
   const path = `${folder}/${name}.js`;
-  Deno.writeTextFileSync(path, files.map((file) => `import "${new URL(file, ROOT)}";\n`).join("") + DEADLINE);
+  const imports = ["./setup.js", ...files.map((file) => new URL(file, ROOT))];
+  Deno.writeTextFileSync(path, imports.map((url) => `import "${url}";\n`).join("") + DEADLINE);
   return path;
 }
 const modules = isolated.map((file) => moduleOf(file.replaceAll("/", "-"), [file]));
@@ -95,13 +104,24 @@ for (let job = 0; job < Math.min(jobs, merged.length); job++) {
 const report = `${folder}/report.xml`;
 if (isSmoke) flags.push(`--filter=${SMOKE_TAG}`, `--junit-path=${report}`);
 
+const isDefault = isShort && args.length === 0;
+console.log(
+  `Running ${files.length} test files.${isDefault ? " This takes about a minute on two cores." : ""}`,
+);
+
 // Ctrl-C reaches `deno test` too, which then names the tests that were running.
 Deno.addSignalListener("SIGINT", () => {});
-const { code } = await new Deno.Command(Deno.execPath(), {
+const child = new Deno.Command(Deno.execPath(), {
   args: ["test", "-A", "--no-check", "--parallel", ...flags, ...modules],
   cwd: ROOT,
   env: { DENO_JOBS: `${jobs}`, SHORT: isShort ? "1" : "0", TEST_STORE: store, XDG_STATE_HOME: folder },
-}).spawn().status;
+  stdout: "piped",
+}).spawn();
+await printOutput(child.stdout, {
+  locationsPath,
+  isVerbose: flags.some((flag) => flag.startsWith("--reporter")),
+});
+const { code } = await child.status;
 
 const uncovered = isSmoke && paths.length === 0 && code === 0
   ? uncoveredAreas(Deno.readTextFileSync(report))
