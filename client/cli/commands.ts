@@ -152,6 +152,25 @@ const KEY_OPTIONS: readonly OptionSpec[] = [
   },
 ];
 
+const SCHEDULE_OPTIONS: readonly OptionSpec[] = [
+  {
+    name: "schedule",
+    value: "CRON",
+    repeats: true,
+    help: 'When the job is due: "0 3 * * *", @daily, or six fields with seconds first; repeatable',
+  },
+  {
+    name: "every",
+    value: "TIME",
+    help: "Use fixed periods instead: 1h starts on the hour, 1d at midnight, 7d on Monday",
+  },
+  {
+    name: "tz",
+    value: "ZONE",
+    help: "Time zone of the periods, such as Europe/Berlin (default: $CRON_TZ, or this host's)",
+  },
+];
+
 /** The options of `lock` and `once`. */
 const RUN_OPTIONS: readonly OptionSpec[] = [
   {
@@ -260,22 +279,7 @@ If the job has succeeded, is paused or is not due yet, exits with 0 and prints a
 
 CMD receives DISTRILOCK_DUE (the start of the period, in ISO 8601), DISTRILOCK_ATTEMPT and DISTRILOCK_LAST_SUCCESS (the due time of the last successful run).`,
     options: [
-      {
-        name: "schedule",
-        value: "CRON",
-        repeats: true,
-        help: 'When the job is due: "0 3 * * *", @daily, or six fields with seconds first; repeatable',
-      },
-      {
-        name: "every",
-        value: "TIME",
-        help: "Use fixed periods instead: 1h starts on the hour, 1d at midnight, 7d on Monday",
-      },
-      {
-        name: "tz",
-        value: "ZONE",
-        help: "Time zone of the periods, such as Europe/Berlin (default: $CRON_TZ, or this host's)",
-      },
+      ...SCHEDULE_OPTIONS,
       {
         name: "attempts",
         value: "N",
@@ -292,8 +296,8 @@ CMD receives DISTRILOCK_DUE (the start of the period, in ISO 8601), DISTRILOCK_A
     ],
     examples: [
       [
-        '0 3 * * *  /usr/local/bin/distrilock once nightly --schedule "0 3 * * *" -- /usr/local/bin/backup',
-        "Add to every host's crontab for one backup per night",
+        '0 3 * * *  distrilock once nightly --schedule "0 3 * * *" -- /usr/local/bin/backup',
+        "For one backup per night, add to every host's crontab, below a PATH line",
       ],
       ["distrilock once sync --every 1h --force -- ./sync.sh", "Run an hourly job again by hand"],
     ],
@@ -305,11 +309,16 @@ CMD receives DISTRILOCK_DUE (the start of the period, in ISO 8601), DISTRILOCK_A
     operands: "[PATTERN]",
     summary: "Show the status and recent runs of scheduled jobs",
     description:
-      `Lists the jobs that "once" has run as ok, running, failed, overdue, paused or postdated. With an exact name, also shows the last ten runs and the cause of the latest failure, or exits with 1 if there is no such job. --pause, --resume and --remove take one literal name.
+      `Lists the jobs that "once" has run as ok, running, failed, overdue, paused or postdated. With an exact name, also shows the last ten runs and the cause of the latest failure, or exits with 1 if there is no such job. --register, --pause, --resume and --remove take one literal name.
 
 ${PATTERN_HELP}`,
     options: [
       { name: "check", help: "Show only the jobs that need attention, and exit with 1 if there are any" },
+      {
+        name: "register",
+        help: "Expect a new job on --schedule or --every, so that it is overdue if it never starts",
+      },
+      ...SCHEDULE_OPTIONS,
       { name: "pause", help: "Skip the job on every host, without alerts" },
       { name: "resume", help: "End the pause of the job" },
       { name: "remove", help: "Delete the record of the retired job" },

@@ -1,11 +1,13 @@
 /**
- * `distrilock jobs`: shows, checks, pauses and removes the jobs that `once` has recorded.
+ * `distrilock jobs`: shows, checks, registers, pauses and removes the jobs that `once` runs.
  *
  * @module
  */
 import { errorSummary, outcomeText, scheduleText } from "../protocol/job_text.ts";
+import { LIFE_MS_MAX } from "../protocol/limits.ts";
 import type { Job } from "../protocol/messages.ts";
 import { NamePattern } from "../protocol/pattern.js";
+import { type JobParams, registerJob } from "../typescript/job.ts";
 import { EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
 import { age, printMessage, printResult, table, type TableOptions } from "./output.ts";
 import { withClient } from "./session.ts";
@@ -18,10 +20,15 @@ const UNHEALTHY: readonly Job["status"][] = ["failed", "overdue", "postdated"];
 /** Lists or changes jobs, and resolves to the exit code. */
 export async function jobs(args: ParsedArgs): Promise<number> {
   const [name] = args.operands;
-  const [option, other] = (["pause", "resume", "remove", "check"] as const).filter((each) => args.has(each));
+  const [option, other] = (["register", "pause", "resume", "remove", "check"] as const).filter((each) =>
+    args.has(each)
+  );
   if (other !== undefined) throw new UsageError(`Cannot combine --${option} with --${other}.`);
+  const stray = ["schedule", "every", "tz"].find((each) => args.text(each) !== undefined);
+  if (stray !== undefined && option !== "register") throw new UsageError(`--${stray} requires --register.`);
   if (option !== undefined && option !== "check") {
     if (name === undefined) throw new UsageError(`Missing NAME, the job to ${option}.`);
+    if (option === "register") return await register(args, name);
     const isFound = await withClient(args, (client) => client[ACTIONS[option]](name));
     return isFound ? EXIT_CODES.ok : notFound(name);
   }
@@ -42,6 +49,23 @@ export async function jobs(args: ParsedArgs): Promise<number> {
     await printResult(args, job ?? found, format, client.now());
     return EXIT_CODES.ok;
   });
+}
+
+/** Reads `--schedule` or `--every`, and `--tz`. */
+export function readSchedule(args: ParsedArgs): JobParams {
+  const [schedule, every] = [args.texts("schedule"), args.duration("every", LIFE_MS_MAX)];
+  const hasSchedule = schedule.length > 0;
+  if (hasSchedule === (every !== undefined)) {
+    throw new UsageError('Specify either --schedule, such as "0 3 * * *", or --every, such as 1h.');
+  }
+  return { ...hasSchedule ? { schedule } : { every }, tz: args.text("tz") };
+}
+
+async function register(args: ParsedArgs, name: string): Promise<number> {
+  const schedule = readSchedule(args);
+  const isNew = await withClient(args, (client) => registerJob(client.jobClient, name, schedule));
+  if (!isNew) printMessage(`Job "${name}" already exists, and was not changed.`);
+  return EXIT_CODES.ok;
 }
 
 function notFound(name: string): number {

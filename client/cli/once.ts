@@ -19,7 +19,8 @@ import {
 import { JOB_ATTEMPTS_MAX } from "../protocol/limits.ts";
 import type { JobStart } from "../protocol/messages.ts";
 import { exitCodeOfSignal, readRawInvocation, withExactBytes } from "./child.ts";
-import { EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
+import { EXIT_CODES, type ParsedArgs } from "./command.ts";
+import { readSchedule } from "./jobs.ts";
 import {
   acquireWith,
   type CommandEnd,
@@ -40,7 +41,7 @@ import { StderrCapture } from "./stderr_capture.ts";
 export async function once(args: ParsedArgs): Promise<number> {
   const invokedMs = STEADY_CLOCK.now();
   const plan = readLockPlan(args);
-  const params = readJobParams(args, plan);
+  const params = readJobParams(args);
   const command = withExactBytes(plan.command, readRawInvocation());
   const servers = readServers(args);
   return await withSignals(plan, (signals) => {
@@ -67,15 +68,9 @@ export async function once(args: ParsedArgs): Promise<number> {
   });
 }
 
-function readJobParams(args: ParsedArgs, plan: LockPlan): JobParams {
-  const schedules = args.texts("schedule");
-  const hasSchedule = schedules.length > 0;
-  if (hasSchedule === (args.text("every") !== undefined)) {
-    throw new UsageError('Specify either --schedule, such as "0 3 * * *", or --every, such as 1h.');
-  }
+function readJobParams(args: ParsedArgs): JobParams {
   return {
-    ...hasSchedule ? { schedule: schedules } : { every: plan.everyMs },
-    tz: args.text("tz"),
+    ...readSchedule(args),
     attempts: args.integer("attempts", JOB_ATTEMPTS_MAX),
     startNext: args.has("start-next"),
     force: args.has("force"),

@@ -184,6 +184,7 @@ function readRequest(reader: Reader, fields: Draft): object {
       return readFields(reader, fields);
     }
     case "jobPeriod":
+    case "registerJob":
     case "startJob":
       if ((fields.schedule === undefined) === (fields.every === undefined)) {
         throw new FieldFault("schedule", 'expected either "schedule" or "every"');

@@ -339,6 +339,12 @@ export const OPERATIONS = {
       wait: "ms",
     },
   },
+  /** Records a job before its first run. Changes nothing if the job exists. */
+  registerJob: {
+    fields: { name: "name", ...PERIOD_FIELDS },
+    permission: "acquire",
+    response: { new: "flag" },
+  },
   /** Starts a run of the job with the lock's name, if the job is due. */
   startJob: {
     fields: {

@@ -63,7 +63,7 @@ const FOUND = new ConnectionError(CONNECTION_LOST);
 /** Operations that are safe to retry in another session. */
 const REPEATABLE: ReadonlySet<Operation> = new Set([
   ...["who", "explain", "list", "history", "top", "jobs", "jobPeriod", "sessions", "status"] as const,
-  ...["startAttempt", "getLease", "renewLease", "releaseLease"] as const,
+  ...["startAttempt", "getLease", "renewLease", "releaseLease", "registerJob"] as const,
 ]);
 
 export interface FailoverOptions {

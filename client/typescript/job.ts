@@ -87,6 +87,11 @@ function periodFields({ schedule, every, tz }: JobParams, invokedMs: number): ob
   };
 }
 
+/** Records a job before its first run. Resolves to false if the job already exists. */
+export async function registerJob(client: JobClient, name: string, params: JobParams): Promise<boolean> {
+  return (await client.request("registerJob", { name, ...periodFields(params, STEADY_CLOCK.now()) })).new;
+}
+
 /** Starts a run if the job is due. Releases the lock unless the caller should run the job. */
 export async function startJob(lock: Lock, params: JobParams, invokedMs: number): Promise<JobStart> {
   const { attempts, startNext, force } = params;

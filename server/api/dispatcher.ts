@@ -227,6 +227,7 @@ export class Dispatcher {
     const { jobs, administration, history, backups } = this.#options;
     switch (request.op) {
       case "jobPeriod":
+      case "registerJob":
       case "startJob":
       case "finishJob":
       case "jobs":

@@ -36,6 +36,7 @@ import {
   type Holder,
   isRunning,
   readInvocation,
+  registeredRecord,
   startRun,
   withDeadHolder,
 } from "./runs.ts";
@@ -46,7 +47,15 @@ const PAGE_LENGTH_MAX = 200_000;
 /** How often the daemon looks for overdue jobs and dead holders, if `--notify-url` is set. */
 const WATCH_INTERVAL_MS = 10_000;
 
-type JobOperation = "jobPeriod" | "startJob" | "finishJob" | "jobs" | "pauseJob" | "resumeJob" | "removeJob";
+type JobOperation =
+  | "jobPeriod"
+  | "registerJob"
+  | "startJob"
+  | "finishJob"
+  | "jobs"
+  | "pauseJob"
+  | "resumeJob"
+  | "removeJob";
 export type JobRequest = Extract<CheckedRequest, { op: JobOperation }>;
 type JobResponse = { [O in JobOperation]: Omit<ResponseByOperation[O], "id" | "ok"> }[JobOperation];
 
@@ -82,6 +91,8 @@ export class Jobs implements TableObserver {
       switch (request.op) {
         case "jobPeriod":
           return this.#period(request);
+        case "registerJob":
+          return this.#register(caller, request);
         case "startJob":
           return this.#start(caller, request);
         case "finishJob":
@@ -128,7 +139,7 @@ export class Jobs implements TableObserver {
   }
 
   /** Refuses a caller whose clock differs too much, if this server's clock is the suspect [P-164]. */
-  #checkOwnClock({ now = this.#wallMs }: Checked<"jobPeriod" | "startJob">): void {
+  #checkOwnClock({ now = this.#wallMs }: Pick<Checked<"jobPeriod">, "now">): void {
     const server = this.#options.serverWithWrongClock?.();
     if (server === undefined || Math.abs(now - this.#wallMs) <= CLOCK_SKEW_MS_MAX) return;
     refuse(
@@ -143,19 +154,37 @@ export class Jobs implements TableObserver {
     return { ...period, wait: Math.min(Math.max(0, period.next - now), WAIT_MS_MAX) };
   }
 
+  /** Needs no lock, because a job without a record has no run that the new record could overwrite. */
+  #register({ client, access }: Caller, request: Checked<"registerJob">): JobResponse {
+    this.#checkOwnClock(request);
+    const record = registeredRecord(
+      request,
+      client?.host ?? clientText(client, access.subject),
+      this.#wallMs,
+    );
+    if (this.records.read(record.name)) return { new: false };
+    this.#checkQuota(record.name);
+    this.records.write(record);
+    return { new: true };
+  }
+
+  #checkQuota(name: string): void {
+    const { jobsMax } = this.#options.limits;
+    if (this.records.size < jobsMax) return;
+    refuse(
+      "LIMIT",
+      `Cannot create job "${name}": the limit of ${jobsMax} jobs (--jobs-max) is reached. Remove retired jobs.`,
+    );
+  }
+
   #start(caller: Caller, request: Checked<"startJob">): JobStart {
-    const { log, limits: { jobsMax } } = this.#options;
+    const { log } = this.#options;
     const holder = this.#requireHolder(caller, request.lock);
     this.#checkOwnClock(request);
     const { name } = holder;
     const stored = this.records.read(name);
     const { record, start } = startRun(stored, request, holder, this.#wallMs);
-    if (!stored && this.records.size >= jobsMax) {
-      refuse(
-        "LIMIT",
-        `Cannot create job "${name}": the limit of ${jobsMax} jobs (--jobs-max) is reached. Remove retired jobs.`,
-      );
-    }
+    if (!stored) this.#checkQuota(name);
     if (record !== stored?.record) {
       this.records.write(record);
       // The previous holder lost its lock without finishing its run.

@@ -7,7 +7,7 @@ import type { JobRun, JobSchedule } from "../../client/protocol/messages.ts";
 
 /** What a job has done in its latest periods. Times are Unix milliseconds, by the callers' clocks. */
 export interface JobProgress {
-  /** When the latest run was invoked, or 0. */
+  /** When the latest run was invoked. Without a run, when the job was registered, or 0. */
   readonly invoked: number;
   /** The number of runs in the period that contains `invoked`. */
   readonly attempts: number;
@@ -27,7 +27,7 @@ export interface ExpectedStart {
 /** The part of a job that is written under the job's lock. */
 export interface JobRecord extends JobProgress {
   readonly name: string;
-  /** The fencing token of the lock under which the record was written. */
+  /** The fencing token of the lock under which the record was written, or 0 after a registration. */
   readonly token: number;
   /** The most recent caller's schedule, and a host that uses it. */
   readonly schedule: JobSchedule;

@@ -77,6 +77,17 @@ export function readInvocation(request: Omit<Checked<"jobPeriod">, "id" | "op">,
   return { schedule, period: periodAt(schedule, period.next), invoked: period.next, now, skewMs };
 }
 
+/** Returns the record of a job that has not run yet, and is expected at its next scheduled time [P-175]. */
+export function registeredRecord(
+  request: Omit<Checked<"registerJob">, "id" | "op">,
+  scheduledBy: string,
+  wallMs: number,
+): JobRecord {
+  const { schedule, invoked } = readInvocation(request, wallMs);
+  const record = { name: request.name, token: 0, schedule, scheduledBy, runs: [] };
+  return withProgress(record, { invoked, attempts: 0, covered: 0 });
+}
+
 /** Decides whether `holder` runs the job. Returns the stored record itself if it needs no change. */
 export function startRun(
   stored: StoredJob | undefined,
@@ -94,7 +105,7 @@ export function startRun(
     return { record: old, start: { ...response, run: false, skipped: "postdated", warning } };
   }
   const warning = old && scheduleWarning(old, schedule);
-  const progress = old ? knownProgress(old, invocation) : firstProgress(request, invocation);
+  const progress = progressOf(old, request, invocation);
   const base = {
     ...old,
     name: holder.name,
@@ -105,7 +116,7 @@ export function startRun(
   };
   const skipped = request.force ? undefined : skipReason(stored, progress, invocation, request.attempts);
   if (skipped !== undefined) {
-    const isUnchanged = old !== undefined && warning === undefined && !isRunning(old);
+    const isUnchanged = old?.covered === progress.covered && warning === undefined && !isRunning(old);
     const record = isUnchanged ? old : withProgress(base, progress);
     return { record, start: { ...response, run: false, skipped, warning } };
   }
@@ -157,10 +168,16 @@ function scheduleWarning(old: JobRecord, schedule: JobSchedule): string | undefi
     "Use the same schedule and time zone on every host.";
 }
 
-/** Returns the progress of a job that has no record yet [P-124]. */
-function firstProgress({ startNext }: StartRequest, invocation: Invocation): JobProgress {
+/** Returns a job's progress, in which `startNext` completes the period of the job's creation [P-124]. */
+function progressOf(
+  old: JobRecord | undefined,
+  { startNext }: StartRequest,
+  invocation: Invocation,
+): JobProgress {
   const isDeferred = startNext && !isOnTime(invocation);
-  return { invoked: 0, attempts: 0, covered: isDeferred ? invocation.invoked : 0 };
+  if (!old) return { invoked: 0, attempts: 0, covered: isDeferred ? invocation.invoked : 0 };
+  const progress = knownProgress(old, invocation);
+  return isDeferred && old.runs.length === 0 ? { ...progress, covered: latestTimeOf(progress) } : progress;
 }
 
 /**

@@ -224,6 +224,7 @@ function nativeCases({ held: { session, lock, token }, lease }: Scene): Cases<ob
       overview: requires("read", { name: "held" }),
       jobs: requires("read", { prefix: "active-job" }),
       break: requires("break", { name: "held", token, reason: "test" }),
+      registerJob: requires("acquire", { name: "new-job", every: HOUR_MS }),
       pauseJob: requires("break", { name: "active-job" }),
       resumeJob: requires("break", { name: "paused-job" }),
       removeJob: requires("break", { name: "active-job" }),

@@ -1,6 +1,6 @@
 // Scheduled jobs through two daemons, and on the test server.
 import { deepEqual, equal, fail, match, ok, rejects } from "node:assert/strict";
-import { finishJob, startJob } from "../../client/typescript/job.ts";
+import { finishJob, registerJob, startJob } from "../../client/typescript/job.ts";
 import { type Client, connect, type JobContext, type Lock } from "../../client/mod.ts";
 import { createTestServer } from "../../server/testing/mod.ts";
 import { testAccessKey } from "../support/daemon/access_keys.ts";
@@ -241,6 +241,28 @@ Deno.test("[P-108] jobs are listed in pages, under the client's prefix", async (
   const names = Array.from({ length: 101 }, (_, index) => `job${index}`).sort();
   await Promise.all(names.map((name) => client.once(name, { every: "1h" }, work)));
   deepEqual((await client.jobs()).map(({ name }) => name), names);
+});
+
+Deno.test("[P-175] a registration is durable, counts against the quota and changes no existing job", async () => {
+  using directory = temporaryDirectory();
+  const options = { directory: directory.path, flags: ["--jobs-max=2"] };
+  {
+    await using daemon = await startDaemon(options);
+    await using client = await connect(daemon.url, { host: "app1" });
+    ok(await registerJob(client.jobClient, "new", YEARLY));
+    await client.once("running", YEARLY, async () => {
+      const before = await client.jobs();
+      for (const { name } of before) {
+        equal(await registerJob(client.jobClient, name, { every: 1_000 }), false);
+      }
+      deepEqual(await client.jobs(), before);
+    });
+    await rejects(registerJob(client.jobClient, "third", YEARLY), { code: "LIMIT" });
+  }
+  await using daemon = await startDaemon(options);
+  await using client = await connect(daemon.url);
+  deepEqual(await summary(client), ["ok", "ok", "succeeded app1"]);
+  deepEqual(await client.once("new", YEARLY, (_, { attempt }) => attempt), { ran: true, result: 1 });
 });
 
 Deno.test("[P-101] [P-108] jobs have a quota, and permissions apply", async () => {

@@ -11,6 +11,7 @@ import { packServer } from "../../../../tools/pack_server.ts";
 import { hasOpenssl, makeCertificates } from "../../../support/daemon/certificates.ts";
 import { BareHost } from "../../../support/daemon/compiled_program.ts";
 import { temporaryDirectory } from "../../../support/daemon/daemon.ts";
+import { codeBlocks } from "../../../support/document_code.ts";
 import { EtcdCluster, NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
 import { within } from "../../../support/eventually.ts";
 import { openToolbox, runProgram } from "./toolbox.ts";
@@ -95,6 +96,27 @@ Deno.test("the server package serves the CLI, the web UI and WebSocket clients",
   for (const [path, { text }] of ASSETS) equal(await (await fetch(new URL(path, daemon.page))).text(), text);
   await using client = await connect(`ws://${new URL(daemon.page).host}`);
   ok(await client.request("job", (lock) => lock.verify()));
+});
+
+Deno.test("the cron guide works with a Node that is outside cron's PATH", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await host.serve(distrilock, ["--directory", directory.path]);
+  const guide = Deno.readTextFileSync(new URL("../../../../docs/guides/cron.md", import.meta.url));
+  const [printPath = "", entry = "", register = ""] = codeBlocks(guide, "sh").map(({ text }) => text);
+  const shell = (script: string, env = {}) =>
+    host.run("/bin/sh", ["-c", script], { DISTRILOCK_SERVER: daemon.server, ...env });
+  equal((await shell(register)).code, 0);
+  match((await shell("distrilock jobs")).output, /nightly +ok +never/);
+
+  const command = entry.replace(/^(\S+ +){5}/, "").replace(/\S+nightly-job/, "sh -c 'echo ran'");
+  const cronEnvironment = { PATH: directory.path };
+  equal((await shell(command, cronEnvironment)).code, 127);
+  const [name, value] = (await shell(printPath)).output.trim().split("=");
+  deepEqual(await shell(command, { ...cronEnvironment, [name!]: value }), {
+    code: 0,
+    output: "ran\n",
+    errors: "",
+  });
 });
 
 Deno.test("the server package serves TLS on both ports", { ignore: !hasOpenssl() }, async () => {

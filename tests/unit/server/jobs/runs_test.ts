@@ -1,4 +1,5 @@
 import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
+import { registeredRecord } from "../../../../server/jobs/runs.ts";
 import { periodAt } from "../../../../server/jobs/schedule.ts";
 import { Refusal } from "../../../../server/runtime/refusal.ts";
 import { berlin, DAY, HOUR, MINUTE, SimulatedJob } from "../../../support/job_calendar.ts";
@@ -357,4 +358,19 @@ Deno.test("[P-125] a pause and its end raise no alert, but the next missed run d
   deepEqual([10, 26].map((hours) => job.status(NIGHT + 5 * DAY + hours * HOUR)), ["ok", "overdue"]);
   job.invoke(NIGHT + 7 * DAY, {}, "failed");
   equal(job.status(NIGHT + 7 * DAY), "failed");
+});
+
+Deno.test("[P-175] [P-124] a registered job is overdue if it never starts, and is otherwise new", () => {
+  const registered = () => {
+    const request = { name: "job", schedule: "0 3 * * *", tz: "Europe/Berlin" };
+    return Object.assign(nightly(), { record: registeredRecord(request, "app1", NIGHT + 5 * HOUR) });
+  };
+  deepEqual([6, 24, 26].map((hours) => registered().status(NIGHT + hours * HOUR)), ["ok", "ok", "overdue"]);
+  equal(registered().attempt(NIGHT + 6 * HOUR), 1);
+  equal(registered().attempt(NIGHT + DAY + 6 * HOUR, { startNext: true }), 1);
+  const job = registered();
+  equal(job.attempt(NIGHT + 6 * HOUR, { startNext: true }), "deferred");
+  equal(job.attempt(NIGHT + 7 * HOUR), "deferred");
+  equal(job.attempt(NIGHT + DAY + 6 * HOUR, { startNext: true }, "failed"), 1);
+  equal(job.attempt(NIGHT + DAY + 7 * HOUR, { startNext: true }), 2);
 });
