@@ -138,6 +138,7 @@ export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
   "hono/router/reg-exp-router": ["server/api/rest/"],
   "@opentelemetry/api": ["server/observe/tracing.ts", "tests/"],
   "smol-toml": ["server/agents/toml.ts"],
+  "typescript": ["tests/conformance/typescript_api_test.ts"],
   "unbash": ["server/agents/shell.ts"],
   "yaml": ["tests/"],
   "@modelcontextprotocol/sdk": ["server/agents/mcp.ts"],

@@ -79,6 +79,8 @@ testWithFixture(
       ["lock free echo no", 64],
       ["lock free --steal -- echo no", 64],
       ["dance", 64],
+      ["jobs nightly --register", 64],
+      ["jobs nightly --every 1d", 64],
       ["ls --server http://127.0.0.1/", 64],
       ["lock free --server distrilock://127.0.0.1:1 --connect-timeout 1s -- echo no", 69],
       ["who held", 0],
