@@ -66,7 +66,7 @@ Run it again on the same DIR to add clients, renew the certificates, change the 
 
 async function loadDaemonCommands(): Promise<readonly Command[]> {
   const fault = (await import("./runtime/system_error.ts")).checkDenoVersion();
-  // A compiled binary cannot switch runtimes, so `serve` only logs a warning there.
+  // A compiled binary cannot switch runtimes, so `serve` only logs a warning there, and refuses TLS.
   if (fault && !Deno.build.standalone) {
     console.error(`distrilock: Cannot run: ${fault}.`);
     Deno.exit(EXIT_CODES.unreachable);

@@ -16,11 +16,18 @@ import { buildSync } from "esbuild";
 
 const ROOT = fileURLToPath(new URL("../", import.meta.url));
 
-/**
- * Manifest fields added to those from `client/deno.json`. `repository` and `homepage` are omitted until the
- * project has a public URL.
- */
+const { repository } = JSON.parse(Deno.readTextFileSync(`${ROOT}deno.json`));
+
+/** The links of both npm packages. npm's trusted publishing requires `repository` to match the workflow's. */
+export const LINKS = {
+  homepage: repository,
+  repository: { type: "git", url: `git+${repository}.git` },
+  bugs: `${repository}/issues`,
+};
+
+/** Manifest fields added to those from `client/deno.json`. */
 const FIELDS = {
+  ...LINKS,
   description:
     "Distributed locks that tell you when they are lost: fencing tokens, six modes, fair queues, no polling",
   keywords: [
@@ -48,6 +55,8 @@ const FIELDS = {
     },
     "./worker": {
       browser: "./typescript/worker/browser/distrilock_worker.js",
+      module: "./typescript/worker/distrilock_worker.js",
+      require: "./commonjs/distrilock_worker.js",
       default: "./typescript/worker/distrilock_worker.js",
     },
     "./package.json": "./package.json",
@@ -164,6 +173,9 @@ async function addCommonJs(built: string): Promise<void> {
     },
   });
   await Deno.writeTextFile(`${target}/package.json`, `{ "type": "commonjs" }\n`);
+  const worker = `import("../typescript/worker/distrilock_worker.js");\n`;
+  await Deno.writeTextFile(`${target}/distrilock_worker.js`, worker);
+  await Deno.writeTextFile(`${target}/distrilock_worker.d.ts`, "export {};\n");
   for (const folder of ["", "protocol/", "typescript/", "typescript/transport/"]) {
     await Deno.mkdir(`${target}/${folder}`, { recursive: true });
     for await (const { name } of Deno.readDir(`${built}/${folder}`)) {

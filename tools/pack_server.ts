@@ -14,7 +14,7 @@ import { dirname, join } from "node:path";
 import { fileURLToPath } from "node:url";
 import { type BuildOptions, buildSync } from "esbuild";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
-import { run } from "./pack.ts";
+import { LINKS, run } from "./pack.ts";
 
 const ROOT = fileURLToPath(new URL("../", import.meta.url));
 
@@ -35,6 +35,7 @@ const MANIFEST = {
   description: "A distributed lock manager with fencing tokens, fair queues and a web UI: server and CLI",
   keywords: ["lock", "distributed-lock", "lock-manager", "semaphore", "leader-election", "server", "cli"],
   license: "MIT",
+  ...LINKS,
   type: "module",
   bin: { distrilock: "node/distrilock.cjs" },
   // A single CommonJS file serves both `import` and `require`.

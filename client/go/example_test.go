@@ -7,7 +7,7 @@ import (
 	"log"
 	"time"
 
-	"distrilock"
+	distrilock "example.invalid/owner/distrilock/client/go"
 )
 
 func ExampleClient_Do() {

@@ -1,3 +1,3 @@
-module distrilock
+module example.invalid/owner/distrilock/client/go
 
 go 1.23

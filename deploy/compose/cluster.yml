@@ -11,7 +11,7 @@ x-environment: &environment
   DISTRILOCK_INSECURE: "true"
 
 x-daemon: &daemon
-  image: distrilock:0.1.0
+  image: registry.invalid/owner/distrilock:0.1.0
   build:
     context: ../..
     dockerfile: deploy/docker/Dockerfile

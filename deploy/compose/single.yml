@@ -7,7 +7,7 @@ name: distrilock
 
 services:
   distrilock:
-    image: distrilock:0.1.0
+    image: registry.invalid/owner/distrilock:0.1.0
     build:
       context: ../..
       dockerfile: deploy/docker/Dockerfile

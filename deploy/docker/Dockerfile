@@ -1,8 +1,15 @@
 # syntax=docker/dockerfile:1
 # The distrilock server and CLI. Build from the repository root:
-#   docker build -f deploy/docker/Dockerfile -t distrilock:0.1.0 .
+#   docker build -f deploy/docker/Dockerfile -t distrilock .
 # For reproducible builds, append the image digest (@sha256:…) to the tag.
 FROM denoland/deno:debian-2.9.6
+
+LABEL org.opencontainers.image.title="distrilock" \
+  org.opencontainers.image.description="A distributed lock manager" \
+  org.opencontainers.image.version="0.1.0" \
+  org.opencontainers.image.licenses="MIT" \
+  org.opencontainers.image.url="https://example.invalid/owner/distrilock" \
+  org.opencontainers.image.source="https://example.invalid/owner/distrilock"
 
 # Required by the commands for coding agents.
 RUN apt-get update && apt-get install -y --no-install-recommends git && rm -rf /var/lib/apt/lists/*
@@ -13,7 +20,7 @@ ENV DENO_DIR=/app/.deno DENO_NO_UPDATE_CHECK=1 NO_COLOR=1
 ENV DENO_USE_CGROUPS=1
 # Required by --etcd-managed.
 COPY --from=quay.io/coreos/etcd:v3.5.23 /usr/local/bin/etcd /usr/local/bin/
-COPY deno.json deno.lock mod.ts ./
+COPY LICENSE deno.json deno.lock mod.ts ./
 COPY client ./client
 COPY deploy/systemd ./deploy/systemd
 COPY deploy/docker/distrilock /usr/local/bin/

@@ -8,7 +8,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} is unreachable"
-          runbook: docs/runbook.md#a-server-is-down-or-keeps-restarting
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-server-is-down-or-keeps-restarting
 
       - alert: DistrilockNotReady
         expr: distrilock_ready == 0 and distrilock_draining == 0
@@ -16,7 +16,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} is not ready; see /readyz?verbose"
-          runbook: docs/runbook.md#start-here
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#start-here
 
       - alert: DistrilockStoreDown
         expr: distrilock_store_available == 0
@@ -24,7 +24,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "The lock store of {{ $labels.instance }} is unavailable"
-          runbook: docs/runbook.md#the-store-is-unavailable
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#the-store-is-unavailable
 
       # Averaged, so that a restart does not fire the alert but a crash loop does.
       - alert: DistrilockDegraded
@@ -33,14 +33,14 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "A server or etcd member has failed or is slow; run distrilock status"
-          runbook: docs/runbook.md#the-cluster-is-degraded
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#the-cluster-is-degraded
 
       - alert: DistrilockCertificateExpiring
         expr: min by (job, server) (distrilock_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
         labels: { severity: ticket }
         annotations:
           summary: "A certificate of {{ $labels.server }} expires within 14 days"
-          runbook: docs/runbook.md#a-certificate-expires
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-certificate-expires
 
       # etcd reports its quota from version 3.6. For older versions, replace 2^31 if you have changed the default.
       - alert: DistrilockEtcdNearlyFull
@@ -49,7 +49,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "etcd member {{ $labels.member }} uses over 80% of its quota"
-          runbook: docs/runbook.md#etcd-is-full
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#etcd-is-full
 
       # Failed etcd transactions are retried, and are normal during an etcd election.
       - alert: DistrilockStoreErrors
@@ -57,7 +57,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "Store operation {{ $labels.operation }} failed on {{ $labels.instance }}"
-          runbook: docs/runbook.md#the-store-is-unavailable
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#the-store-is-unavailable
 
       - alert: DistrilockStoreSlow
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(distrilock_store_operation_seconds_bucket[10m]))) > 0.5
@@ -65,21 +65,21 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "p99 store latency on {{ $labels.instance }} is {{ $value }} s"
-          runbook: docs/runbook.md#a-server-is-slow
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-server-is-slow
 
       - alert: DistrilockLocksLost
         expr: sum by (instance, cause) (increase(distrilock_losses_total{cause=~"store|expired|max-hold"}[10m])) > 0
         labels: { severity: ticket }
         annotations:
           summary: "Locks were lost on {{ $labels.instance }} ({{ $labels.cause }})"
-          runbook: docs/runbook.md#a-lock-was-lost
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-lock-was-lost
 
       - alert: DistrilockLocksBroken
         expr: sum by (instance) (increase(distrilock_breaks_total[10m])) > 0
         labels: { severity: ticket }
         annotations:
           summary: "Locks were forcibly released on {{ $labels.instance }}; see the audit log"
-          runbook: docs/runbook.md#a-lock-was-lost
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-lock-was-lost
 
       # Long waits are normal for standbys, and for the other hosts of a job.
       - alert: DistrilockOldestWait
@@ -88,14 +88,14 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "A client has waited {{ $value }} s for a lock of class {{ $labels.class }}"
-          runbook: docs/runbook.md#a-lock-is-stuck
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-lock-is-stuck
 
       - alert: DistrilockDeadlocks
         expr: sum by (instance, class) (increase(distrilock_acquires_total{result="deadlock"}[15m])) > 0
         labels: { severity: ticket }
         annotations:
           summary: "Deadlock on locks of class {{ $labels.class }}; check the lock order"
-          runbook: docs/runbook.md#a-request-is-rejected
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-request-is-rejected
 
       - alert: DistrilockEventLoopLag
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(distrilock_event_loop_lag_seconds_bucket[5m]))) > 0.25
@@ -103,14 +103,14 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "p99 event loop lag on {{ $labels.instance }} is {{ $value }} s"
-          runbook: docs/runbook.md#a-server-is-slow
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-server-is-slow
 
       - alert: DistrilockConnectionsRefused
         expr: sum by (instance) (increase(distrilock_connections_total{result=~"refused|failed"}[5m])) > 0
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} refused or failed to accept connections"
-          runbook: docs/runbook.md#a-client-cannot-connect
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-client-cannot-connect
 
       - alert: DistrilockConnectionsNearLimit
         expr: distrilock_connections / on (instance, job) distrilock_limit{limit="connectionsMax"} > 0.8
@@ -118,49 +118,49 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.instance }} is at {{ $value | humanizePercentage }} of --connections-max"
-          runbook: docs/runbook.md#a-client-cannot-connect
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-client-cannot-connect
 
       - alert: DistrilockLimitReached
         expr: sum by (instance, limit) (increase(distrilock_limit_refusals_total{limit!~"connections|output"}[15m])) > 0
         labels: { severity: ticket }
         annotations:
           summary: "Clients of {{ $labels.instance }} reached the {{ $labels.limit }} limit"
-          runbook: docs/runbook.md#a-request-is-rejected
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-request-is-rejected
 
       - alert: DistrilockSlowReaders
         expr: sum by (instance) (increase(distrilock_slow_readers_cut_total[15m])) > 0
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.instance }} disconnected slow readers"
-          runbook: docs/runbook.md#a-request-is-rejected
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-request-is-rejected
 
       - alert: DistrilockJobFailed
         expr: max by (name) (distrilock_job_status{status=~"failed|postdated"}) == 1
         labels: { severity: ticket }
         annotations:
           summary: "Job {{ $labels.name }} failed"
-          runbook: docs/runbook.md#a-job-has-failed-or-is-overdue
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-job-has-failed-or-is-overdue
 
       - alert: DistrilockJobOverdue
         expr: max by (name) (distrilock_job_status{status="overdue"}) == 1
         labels: { severity: ticket }
         annotations:
           summary: "Job {{ $labels.name }} is overdue"
-          runbook: docs/runbook.md#a-job-has-failed-or-is-overdue
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-job-has-failed-or-is-overdue
 
       - alert: DistrilockAuditFailing
         expr: sum by (instance) (increase(distrilock_audit_records_total{result="failed"}[5m])) > 0
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} cannot write its audit log; records go to the server log instead"
-          runbook: docs/runbook.md#the-audit-log-cannot-be-written
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#the-audit-log-cannot-be-written
 
       - alert: DistrilockReloadFailed
         expr: sum by (instance) (increase(distrilock_reloads_total{result="failed"}[15m])) > 0
         labels: { severity: ticket }
         annotations:
           summary: "Reload failed on {{ $labels.instance }}; the previous files remain in use"
-          runbook: docs/runbook.md#access-keys-differ-between-servers
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#access-keys-differ-between-servers
 
       - alert: DistrilockDrainingLong
         expr: distrilock_draining == 1
@@ -168,11 +168,11 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.instance }} has been draining for over 5 minutes"
-          runbook: docs/runbook.md#a-client-cannot-connect
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-client-cannot-connect
 
       - alert: DistrilockRestarting
         expr: changes(process_start_time_seconds{job="distrilock"}[30m]) > 2
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} is restarting repeatedly"
-          runbook: docs/runbook.md#a-server-is-down-or-keeps-restarting
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-server-is-down-or-keeps-restarting

@@ -13,7 +13,7 @@ import { Duplex } from "node:stream";
 import { createSecureContext, type SecureContext, TLSSocket } from "node:tls";
 import { assert } from "../runtime/assert.ts";
 import type { Log } from "../runtime/log.ts";
-import { TlsFilesError } from "../runtime/system_error.ts";
+import { checkDenoVersion, TlsFilesError } from "../runtime/system_error.ts";
 import { writeAll } from "../runtime/write_all.ts";
 import { READ_BYTES, type Socket } from "./socket.ts";
 import { TLS_HANDSHAKE } from "./wrong_port.ts";
@@ -32,6 +32,14 @@ export function loadCertificate(
 ): { readonly context: SecureContext; readonly expires: number } | undefined {
   if (tlsCert === null || tlsKey === null) return undefined;
   try {
+    // In Deno 2.7, a TLSSocket never starts a server's handshake on a stream, and reports no error.
+    const oldRuntime = checkDenoVersion();
+    if (oldRuntime) {
+      throw new Error(
+        `${oldRuntime}, because this binary's runtime cannot be relied on to complete a TLS handshake. ` +
+          "Use the npm package, or rebuild the binary with a current Deno.",
+      );
+    }
     const [cert, key] = [Deno.readTextFileSync(tlsCert), Deno.readTextFileSync(tlsKey)];
     // Parse the whole chain, because the runtime would send a corrupt intermediate certificate unchecked.
     const [leaf] = [...cert.matchAll(/-----BEGIN CERTIFICATE-----/g)]

@@ -1,9 +1,10 @@
-module distrilock/gocronlock
+module example.invalid/owner/distrilock/client/go/gocronlock
 
 go 1.23
 
+require example.invalid/owner/distrilock/client/go v0.1.0
+
 require (
-	distrilock v0.0.0
 	github.com/go-co-op/gocron/v2 v2.23.2
 	github.com/google/uuid v1.6.0
 )
@@ -13,4 +14,5 @@ require (
 	github.com/robfig/cron/v3 v3.0.1 // indirect
 )
 
-replace distrilock => ../
+// Applies only within this repository. Programs that import the adapter get the version above.
+replace example.invalid/owner/distrilock/client/go => ../

@@ -11,9 +11,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"distrilock"
-
 	"github.com/go-co-op/gocron/v2"
+
+	distrilock "example.invalid/owner/distrilock/client/go"
 )
 
 const (

@@ -10,11 +10,11 @@ import (
 	"testing"
 	"time"
 
-	"distrilock"
-	"distrilock/gocronlock"
-
 	"github.com/go-co-op/gocron/v2"
 	"github.com/google/uuid"
+
+	distrilock "example.invalid/owner/distrilock/client/go"
+	"example.invalid/owner/distrilock/client/go/gocronlock"
 )
 
 func testServer(t *testing.T) string {

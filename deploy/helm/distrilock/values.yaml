@@ -1,7 +1,7 @@
-# See docs/deployment/kubernetes.md.
+# See https://example.invalid/owner/distrilock/blob/main/docs/deployment/kubernetes.md
 
 image:
-  repository: distrilock
+  repository: registry.invalid/owner/distrilock
   # Default: the chart's appVersion.
   tag: ""
   # For example: sha256:…

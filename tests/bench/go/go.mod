@@ -2,8 +2,9 @@ module bench
 
 go 1.26.0
 
+require example.invalid/owner/distrilock/client/go v0.0.0
+
 require (
-	distrilock v0.0.0
 	github.com/go-redsync/redsync/v4 v4.18.1
 	github.com/redis/go-redis/v9 v9.24.0
 )
@@ -14,4 +15,4 @@ require (
 	golang.org/x/sys v0.50.0 // indirect
 )
 
-replace distrilock => ../../../client/go
+replace example.invalid/owner/distrilock/client/go => ../../../client/go

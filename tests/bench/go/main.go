@@ -16,11 +16,11 @@ import (
 	"syscall"
 	"time"
 
-	"distrilock"
-
 	"github.com/go-redsync/redsync/v4"
 	"github.com/go-redsync/redsync/v4/redis/goredis/v9"
 	"github.com/redis/go-redis/v9"
+
+	distrilock "example.invalid/owner/distrilock/client/go"
 )
 
 const (

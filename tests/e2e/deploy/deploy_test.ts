@@ -80,8 +80,9 @@ Deno.test("every alert uses existing metrics, has a severity and links to the ru
     ok(["page", "ticket"].includes(severity), alert);
     ok(summary.length > 0, alert);
   }
+  const runbook = `${JSON.parse(read("deno.json")).repository}/blob/main/docs/runbook.md`;
   const links = [...read("docs/runbook.md").matchAll(/^##+ (.+)$/gm)]
-    .map(([, heading]) => `docs/runbook.md#${heading!.toLowerCase().replaceAll(" ", "-")}`);
+    .map(([, heading]) => `${runbook}#${heading!.toLowerCase().replaceAll(" ", "-")}`);
   deepEqual(
     rules.filter(({ annotations }) => !links.includes(annotations.runbook)).map(({ alert }) => alert),
     [],
@@ -193,7 +194,7 @@ Deno.test("the Compose files reference existing services, volumes, images and fl
       for (const volume of volumes.filter((each) => each.startsWith("."))) {
         ok(Deno.statSync(`${ROOT}deploy/compose/${volume.split(":")[0]}`).isFile, volume);
       }
-      if (!image.startsWith("distrilock:")) continue;
+      if (!image.includes("/distrilock:")) continue;
       equal(stop_grace_period, "45s");
       const variable = (name: string) => service.environment?.[name] ?? imageVariable(name);
       const { address, insecure, directory, etcdManaged, bootstrap } = readConfig(

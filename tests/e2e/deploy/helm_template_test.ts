@@ -65,7 +65,7 @@ Deno.test("the chart labels every resource but no selector, and pins an image", 
   for (const { kind, metadata } of all) equal(metadata.labels.team, "platform", kind);
   const { selector, template } = all.find(({ kind }) => kind === "StatefulSet").spec;
   equal(selector.matchLabels.team, undefined);
-  match(template.spec.containers[0].image, /^distrilock:[\d.]+@sha256:1$/);
+  match(template.spec.containers[0].image, /\/distrilock:[\d.]+@sha256:1$/);
 });
 
 Deno.test("the chart refuses malformed rules, which would keep pods from starting", { ignore }, async () => {

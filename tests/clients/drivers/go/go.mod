@@ -2,6 +2,6 @@ module driver
 
 go 1.23
 
-require distrilock v0.0.0
+require example.invalid/owner/distrilock/client/go v0.0.0
 
-replace distrilock => ../../../../client/go
+replace example.invalid/owner/distrilock/client/go => ../../../../client/go

@@ -14,7 +14,7 @@ import (
 	"sync"
 	"time"
 
-	"distrilock"
+	distrilock "example.invalid/owner/distrilock/client/go"
 )
 
 type request struct {
