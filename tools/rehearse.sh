@@ -138,6 +138,7 @@ expect_token bin/distrilock lock job -- sh -c 'echo token $DISTRILOCK_TOKEN'
 project "the Node client"
 npm install "${npm_flags[@]}" --prefix "$PWD" @distrilock/client
 first_block guides/node ts >main.mjs
+echo 'function rebill(_invoice, { token }) { console.log("token", token); }' >>main.mjs
 expect_token node main.mjs
 
 project "the Python client"
