@@ -68,7 +68,7 @@ expect_token() {
 
 free_address() {
   node -e 'const s = net.createServer().listen(0, "127.0.0.1", () => {
-    console.log(`127.0.0.1:${s.address().port}`);
+    console.log("127.0.0.1:" + s.address().port);
     s.close();
   })'
 }
@@ -106,7 +106,8 @@ echo '{ storage: storage, max_body_size: 50mb, packages: { "**": { access: $all,
 npm_address=$(free_address)
 "$scratch/verdaccio/node_modules/.bin/verdaccio" --config "$scratch/verdaccio/config.yaml" --listen "$npm_address" &
 npm_flags=(
-  {--registry,--@distrilock:registry}="http://$npm_address/"
+  "--registry=http://$npm_address/"
+  "--@distrilock:registry=http://$npm_address/"
   "--//$npm_address/:_authToken=none"
   "--@deno:registry=$(npm config get registry)"
 )

@@ -1,4 +1,4 @@
-# Attaches the binaries, image and packages to a draft release. See "Releasing" in CONTRIBUTING.md.
+# Publishes the packages, the image and the binaries. See "Releasing" in CONTRIBUTING.md.
 name: Release
 
 on:
@@ -17,10 +17,12 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v5
-      - name: Check that the tag matches deno.json
-        run: test "$GITHUB_REF_NAME" = "v$(jq -r .version deno.json)"
+      - name: Check that set-release has been run for this tag and repository
+        run: |
+          test "$GITHUB_REF_NAME" = "v$(jq -r .version deno.json)"
+          test "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" = "$(jq -r .repository deno.json)"
 
-  # Also builds the npm and Python packages.
+  # Includes the rehearsal.
   test:
     needs: version
     uses: ./.github/workflows/test.yml
@@ -49,31 +51,97 @@ jobs:
         with:
           node-version: 20
       - run: npx -y deno@2.9.6 task compile
-      - run: node tests/e2e/deploy/platforms/scenario.mjs "$PWD/dist/$FILE"
+      - name: Test the binary, including TLS and WebSocket
+        run: node tests/e2e/deploy/platforms/scenario.mjs "$PWD/dist/$FILE"
       - run: tar czf "distrilock-${GITHUB_REF_NAME#v}-$PLATFORM.tar.gz" LICENSE -C dist "$FILE"
-      - name: Build the image
-        if: runner.os == 'Linux'
-        run: |
-          version=${GITHUB_REF_NAME#v}
-          docker build -f deploy/docker/Dockerfile -t "distrilock:$version" .
-          docker run --rm "distrilock:$version" --version
-          docker save "distrilock:$version" | gzip >"distrilock-$version-image-$PLATFORM.tar.gz"
       - uses: actions/upload-artifact@v4
         with:
-          name: ${{ matrix.platform }}
+          name: binary-${{ matrix.platform }}
           path: distrilock-*.tar.gz
+      - if: runner.os == 'Linux'
+        run: tools/release.sh build image && tools/release.sh check image
+      - if: runner.os == 'Linux'
+        uses: actions/upload-artifact@v4
+        with:
+          name: release-image-${{ matrix.platform }}
+          path: dist/release
 
-  draft:
-    needs: [test, binary]
+  # A separate job, so that the build tools run without the registries' credentials.
+  packages:
+    needs: version
     runs-on: ubuntu-24.04
-    permissions:
-      contents: write
+    timeout-minutes: 20
     steps:
+      - uses: actions/checkout@v5
+      - uses: denoland/setup-deno@v2
+        with:
+          deno-version: 2.9.6
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+          cache: false
+      - run: tools/release.sh build && tools/release.sh check
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release-packages
+          path: dist/release
+
+  # Every step can be repeated, so rerun this job if it fails halfway.
+  publish:
+    needs: [test, binary, packages]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    environment: release
+    permissions:
+      contents: write # the Go modules' tags, and the release
+      id-token: write # trusted publishing to npm and PyPI
+      packages: write # the image and the chart
+    steps:
+      - uses: actions/checkout@v5
+      # Trusted publishing requires npm 11.5.
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 24
+          registry-url: https://registry.npmjs.org
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: 17
+          server-id: central
+          server-username: CENTRAL_USERNAME
+          server-password: CENTRAL_PASSWORD
       - uses: actions/download-artifact@v5
         with:
+          pattern: release-*
           merge-multiple: true
-      - run: sha256sum distrilock-* >SHA256SUMS
-      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --generate-notes distrilock-* SHA256SUMS
+          path: dist/release
+      - uses: actions/download-artifact@v5
+        with:
+          pattern: binary-*
+          merge-multiple: true
+          path: dist/binaries
+      - name: Log in to ghcr.io
+        run: |
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
         env:
-          GH_REPO: ${{ github.repository }}
+          GH_TOKEN: ${{ github.token }}
+      # The chart refers to the image, so the image comes first.
+      - run: tools/release.sh publish image
+      - run: tools/release.sh publish
+        env:
+          CENTRAL_USERNAME: ${{ secrets.CENTRAL_USERNAME }}
+          CENTRAL_PASSWORD: ${{ secrets.CENTRAL_PASSWORD }}
+          MAVEN_GPG_KEY: ${{ secrets.MAVEN_GPG_KEY }}
+          MAVEN_GPG_PASSPHRASE: ${{ secrets.MAVEN_GPG_PASSPHRASE }}
+          NODE_AUTH_TOKEN: ${{ secrets.NPM_TOKEN }}
+      - name: Create the GitHub release
+        working-directory: dist/binaries
+        run: |
+          sha256sum distrilock-* >SHA256SUMS
+          gh release view "$GITHUB_REF_NAME" || gh release create "$GITHUB_REF_NAME" --draft --verify-tag \
+            --notes "See the [changelog]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md)."
+          gh release upload "$GITHUB_REF_NAME" --clobber distrilock-* SHA256SUMS
+          gh release edit "$GITHUB_REF_NAME" --draft=false
+        env:
           GH_TOKEN: ${{ github.token }}

@@ -51,9 +51,6 @@ jobs:
         with:
           node-version: 20
       - run: npx -y deno@2.9.6 task pack
-      - run: for tarball in ./dist/*.tgz; do npm publish --dry-run --access public "$tarball"; done
-      - run: npx -y deno@2.9.6 publish --dry-run
-      - run: pipx run build --outdir dist client/python
       - uses: actions/upload-artifact@v4
         with:
           name: packages

@@ -1,8 +1,7 @@
-// Runs the Go modules' own tests, their linters, and the guide. clients/go_test.ts runs the shared scenarios.
-import { equal, match } from "node:assert/strict";
+// Runs the Go modules' own tests and their linters. clients/go_test.ts runs the shared scenarios.
+import { equal } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
-import { startDaemonProcess, temporaryDirectory } from "../support/daemon/daemon.ts";
-import { codeBlocks } from "../support/document_code.ts";
+import { startDaemonProcess } from "../support/daemon/daemon.ts";
 import { hasGo } from "../support/go.ts";
 import { runProgram } from "./typescript/runtimes/toolbox.ts";
 
@@ -32,16 +31,3 @@ for (const module of ["client/go", "client/go/gocronlock"]) {
     },
   );
 }
-
-Deno.test("the Go guide's installation and first program work", { ignore }, async () => {
-  using project = temporaryDirectory();
-  await using daemon = await startDaemonProcess();
-  const guide = await Deno.readTextFile(`${ROOT}docs/guides/go.md`);
-  await Deno.writeTextFile(`${project.path}/main.go`, codeBlocks(guide, "go")[0]!.text);
-  const install = codeBlocks(guide, "sh")[0]!.text.replace("/path/to/distrilock/", ROOT);
-  const output = await runProgram("sh", ["-ec", `go mod init example\n${install}\ngo run .`], {
-    cwd: project.path,
-    env: { DISTRILOCK_SERVER: `distrilock://127.0.0.1:${daemon.tcpPort}` },
-  });
-  match(output, /^working with token \d+\n$/);
-});

@@ -22,7 +22,8 @@ const STACKS = [
   { boot: "4.2.0", shedLock: "7.2.1", tests: [`${SPRING}/**/*.java`] },
 ];
 const GUIDE = Deno.readTextFileSync(new URL("../../docs/guides/java.md", import.meta.url));
-const [FIRST_EXAMPLE, ...EXAMPLES] = codeBlocks(GUIDE, "java").map(({ text }) => text);
+// The release rehearsal runs the first example.
+const [, ...EXAMPLES] = codeBlocks(GUIDE, "java").map(({ text }) => text);
 
 function test(title: string, body: (stage: Stage, server: string) => Promise<void>): void {
   Deno.test(`Java: ${title}`, { ignore: !JAVA.isInstalled() || !hasTool("mvn") }, async () => {
@@ -58,16 +59,12 @@ test("passes its JUnit tests", async (_stage, server) => {
   match(output, /Tests run: [1-9]\d*, Failures: 0, Errors: 0, Skipped: 0$/m);
 });
 
-test(
-  "brings no dependency into an application, and runs the first example of its guide",
-  async (stage, server) => {
-    const pom = Deno.readTextFileSync(`${JAVA_CLIENT}/pom.xml`);
-    const dependencies = pom.match(/<dependency>.*?<\/dependency>/gs)!;
-    deepEqual(dependencies.filter((each) => !/<optional>true|<scope>test/.test(each)), []);
-    const command = ["java", ...JVM_FLAGS, "-cp", await jar(), stage.file("Rebill.java", FIRST_EXAMPLE!)];
-    match(await run(command, [`DISTRILOCK_SERVER=${server}`]), /^working with token \d+$/m);
-  },
-);
+Deno.test("Java: brings no dependency into an application", () => {
+  const dependencies = Deno.readTextFileSync(`${JAVA_CLIENT}/pom.xml`).match(
+    /<dependency>.*?<\/dependency>/gs,
+  )!;
+  deepEqual(dependencies.filter((each) => !/<optional>true|<scope>test/.test(each)), []);
+});
 
 /** Returns a class with the other examples of the guide, which are statements or annotated members. */
 function guideClass(): string {

@@ -3,11 +3,9 @@
  *
  * @module
  */
+import { withVersion } from "../../tools/set_release.ts";
 import { linesOf, type SourceFile } from "./source_file.ts";
 import { ROOT } from "./tree.ts";
-
-const FIRST = "deno.json";
-const VERSION_FILES = [FIRST, "client/deno.json", "client/protocol/version.ts"];
 
 /** Reports links to missing files or headings. External links are not checked. */
 export function checkLinks(files: readonly SourceFile[], exists = isOnDisk): string[] {
@@ -64,18 +62,9 @@ function isOnDisk(path: string): boolean {
   }
 }
 
-/** Reports versions that differ from the root deno.json. */
+/** Reports files whose version differs from that in the root deno.json. */
 export function checkVersions(files: readonly SourceFile[]): string[] {
-  const expected = versionIn(files, FIRST);
-  return VERSION_FILES.flatMap((path) => {
-    const version = versionIn(files, path);
-    if (version !== undefined && version === expected) return [];
-    return [`${path}: version ${version} is not allowed; use ${expected}, as ${FIRST} does`];
-  });
-}
-
-function versionIn(files: readonly SourceFile[], path: string): string | undefined {
-  const text = files.find((file) => file.path === path)?.text ?? "";
-  const [, json, constant] = /^ {2}"version": "([^"]+)"|SOFTWARE_VERSION = "([^"]+)"/m.exec(text) ?? [];
-  return json ?? constant;
+  const { version } = JSON.parse(files.find(({ path }) => path === "deno.json")!.text);
+  return files.filter(({ path, text }) => withVersion(path, text, version) !== text)
+    .map(({ path }) => `${path}: use version ${version}, as deno.json does`);
 }

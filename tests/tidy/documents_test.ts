@@ -31,19 +31,10 @@ Deno.test("checkLinks finds links to files and headings that are not there", () 
   deepEqual(links("Code:\n\n```\na\n```\n\n[a](gone.md)\n\n```\nb\n```\n").length, 1);
 });
 
-Deno.test("checkVersions finds a version that differs or is missing", () => {
-  const versions = (root: string, client: string, constant: string) =>
-    checkVersions(plant({
-      "deno.json": `{\n  "version": "${root}"\n}`,
-      "client/deno.json": `{\n  "version": "${client}"\n}`,
-      "client/protocol/version.ts": `export const SOFTWARE_VERSION = "${constant}";`,
-    }));
-  deepEqual(versions("1.2.3", "1.2.3", "1.2.3"), []);
-  deepEqual(versions("1.2.3", "1.2.4", "1.2.3"), [
-    "client/deno.json: version 1.2.4 is not allowed; use 1.2.3, as deno.json does",
-  ]);
-  deepEqual(versions("1.2.3", "1.2.3", "1.2"), [
-    "client/protocol/version.ts: version 1.2 is not allowed; use 1.2.3, as deno.json does",
-  ]);
-  deepEqual(checkVersions([]).length, 3);
+Deno.test("checkVersions finds a version that differs", () => {
+  const files = plant({
+    "deno.json": `{\n  "version": "1.2.3"\n}`,
+    "client/deno.json": `{\n  "version": "1.2.4"\n}`,
+  });
+  deepEqual(checkVersions(files), ["client/deno.json: use version 1.2.3, as deno.json does"]);
 });

@@ -25,7 +25,8 @@ replace() {
 
 main() {
   [ "$(id -u)" = 0 ] || fail "Run this script as root."
-  [ -x /usr/local/bin/distrilock ] || fail "Install the binary as /usr/local/bin/distrilock first."
+  [ -x /usr/local/bin/distrilock ] ||
+    fail "Install the binary as /usr/local/bin/distrilock, or the npm package with --global --prefix /usr/local."
   install -d -m 755 /etc/distrilock
   # On the same file system, so that a running server sees each file change atomically.
   staging=$(mktemp -d /etc/distrilock/.new-XXXXXX)
@@ -54,6 +55,8 @@ main() {
   fi
 
   id distrilock >/dev/null 2>&1 || useradd --system distrilock
+  (cd / && runuser -u distrilock -- env -i PATH=/usr/local/bin:/usr/bin:/bin distrilock --version >/dev/null) ||
+    fail "The user distrilock cannot run /usr/local/bin/distrilock. The npm package requires Node in /usr/bin or /usr/local/bin."
   chown distrilock access-keys key.pem
   chmod 644 ca.pem cert.pem init.env
   install -m 644 distrilock.service /etc/systemd/system/

@@ -2,6 +2,7 @@
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { connect } from "../../../client/mod.ts";
+import { makeCertificates } from "../../support/daemon/certificates.ts";
 import {
   BareHost,
   canFetchDenort,
@@ -51,6 +52,28 @@ async function checkClaims(host: BareHost, program: string, directory: string): 
   match(await hook({ session_id: "b", tool_name: "Bash", tool_input: { command: "rm a.ts" } }), /"deny"/);
 }
 
+function checkEmbedded(files: string): void {
+  match(files, /^.*\bhono\//m);
+  const others = Object.keys(PACKAGES).filter((name) =>
+    // The MCP SDK depends on ajv.
+    name !== "ajv" && PACKAGES[name]?.every((path) => /^(?:tests|examples|tools)\//.test(path))
+  );
+  deepEqual(others.filter((name) => files.includes(` ${name}/`)), []);
+}
+
+async function checkTls(host: BareHost, program: string, directory: string): Promise<void> {
+  const { ca, cert, key } = makeCertificates(directory, "server");
+  const serveAndLock = async () => {
+    const flags = ["--directory", `${directory}/locks`, "--tls-cert", cert, "--tls-key", key];
+    await using daemon = await host.serve(program, flags);
+    const env = { DISTRILOCK_SERVER: daemon.server.replace(":", "s:"), DISTRILOCK_CA_FILE: ca };
+    const { code, errors } = await host.run(program, ["lock", "job", "--", "sh", "-c", "exit 7"], env);
+    equal(code, 7, errors);
+  };
+  if (await canFetchDenort()) await serveAndLock();
+  else await rejects(serveAndLock, /Cannot set up TLS.*found 2\.7\.11.*Use the npm package/);
+}
+
 async function checkExample(host: BareHost, program: string): Promise<void> {
   const [example, directory] = [`${program}-example`, `${program}-locks`];
   await compileProgram(example, "examples/without_daemon.ts");
@@ -81,14 +104,7 @@ Deno.test("[smoke:binary] the compiled binary contains both daemon and client", 
   const host = new BareHost(directory.path);
   const locks = ["--directory", `${directory.path}/locks`];
 
-  await test.step("excludes test and example dependencies", () => {
-    match(files, /^.*\bhono\//m);
-    const others = Object.keys(PACKAGES).filter((name) =>
-      // The MCP SDK depends on ajv.
-      name !== "ajv" && PACKAGES[name]?.every((path) => /^(?:tests|examples|tools)\//.test(path))
-    );
-    deepEqual(others.filter((name) => files.includes(` ${name}/`)), []);
-  });
+  await test.step("excludes test and example dependencies", () => checkEmbedded(files));
 
   await test.step("prints usage", async () => {
     const { code, output } = await host.run(program, ["--help"]);
@@ -116,6 +132,8 @@ Deno.test("[smoke:binary] the compiled binary contains both daemon and client", 
     equal(await client.request("job", (lock) => lock.verify()), true);
   });
 
+  await test.step("serves TLS, or refuses it on an old runtime", () =>
+    checkTls(host, program, directory.path));
   await test.step("runs the claims daemon and the hooks", () => checkClaims(host, program, directory.path));
   await test.step("serves a compiled program that uses openDirectory", () => checkExample(host, program));
 
@@ -178,17 +196,13 @@ async function fetchedBy(args: readonly string[]): Promise<(string | undefined)[
   return [...downloads].map(([, name]) => name).toSorted();
 }
 
-// Any `deno task` fetches all packages of the project.
-for (const readme of ["README.md", "client/README.md"]) {
-  Deno.test(`the quick start in ${readme} downloads only the packages that the daemon needs`, async () => {
-    const text = Deno.readTextFileSync(new URL(readme, ROOT));
-    const [, commandLine = ""] = /^npx -y deno@\S+ (.*(?:server\/main\.ts|task start))/m.exec(text) ?? [];
-    deepEqual(await fetchedBy([...commandLine.split(" "), "--version"]), [
-      "@bufbuild/protobuf",
-      "@opentelemetry/api",
-      "croner",
-      "hono",
-      "node-forge",
-    ]);
-  });
-}
+// Any `deno task` fetches all packages of the project, so the quick start in a clone uses `deno run`.
+Deno.test("running from source downloads only the packages that the daemon needs", async () => {
+  deepEqual(await fetchedBy(["run", "-A", "server/main.ts", "--version"]), [
+    "@bufbuild/protobuf",
+    "@opentelemetry/api",
+    "croner",
+    "hono",
+    "node-forge",
+  ]);
+});

@@ -21,7 +21,9 @@ const ignore = !HAS_KUBERNETES;
 const CHART = "deploy/helm/distrilock";
 const UPGRADE = `helm upgrade distrilock ${CHART} --set image.repository=registry.example.com/distrilock`;
 const POD_HOSTS = [0, 1, 2].map((index) => `distrilock-${index}.distrilock-pods.default.svc`);
-const [, INSTALL = "", BOOTSTRAP = "", CHECK = ""] = commandsOf("deployment/kubernetes", "Kubernetes");
+const GUIDE = commandsOf("deployment/kubernetes", "Kubernetes");
+const INSTALL = GUIDE.find((block) => block.startsWith("helm install"))!.replace(/oci:\S+/, CHART);
+const [BOOTSTRAP = "", CHECK = ""] = GUIDE.filter((block) => block.includes("kubectl"));
 
 /** Stands in for the Prometheus Operator's definition, and accepts any fields. */
 const SERVICE_MONITOR_CRD = `

@@ -1,6 +1,8 @@
 // The install script of `distrilock init`, on a host that is already in use.
 import { equal, match } from "node:assert/strict";
+import { packServer } from "../../../tools/pack_server.ts";
 import { temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { eventually } from "../../support/eventually.ts";
 import { Machines, NO_MACHINES } from "../../support/machines.ts";
 
 Deno.test("the install script", { ignore: NO_MACHINES !== undefined }, async (test) => {
@@ -41,3 +43,30 @@ Deno.test("the install script", { ignore: NO_MACHINES !== undefined }, async (te
     await machines.must("distrilock backup locks.backup --client-config secrets/clients/admin.json");
   });
 });
+
+Deno.test(
+  "the install script works with the npm package",
+  { ignore: NO_MACHINES !== undefined },
+  async () => {
+    using directory = temporaryDirectory();
+    await using machines = new Machines(directory.path, ["lock1"]);
+    await machines.up("lock1");
+    // The machine cannot reach a registry, so install here and copy the result.
+    await machines.must(`npm install --global --prefix local ${await packServer(directory.path)}
+    tar c -C local . | ssh root@lock1 tar x -C /usr/local
+    local/bin/distrilock init secrets --servers lock1
+    ssh root@lock1 'for node in /bin/node /usr/bin/node /usr/local/bin/node; do rm -f $node; done'
+    ssh root@lock1 'install /dev/stdin /usr/local/bin/node -m 700' <"$(node -p process.execPath)"`);
+    const install = "timeout 60 ssh root@lock1 sh <secrets/servers/lock1/install.sh";
+    match((await machines.run(install)).errors, /The user distrilock cannot run/);
+
+    await machines.must(`ssh root@lock1 chmod 755 /usr/local/bin/node\n${install}`);
+    equal(await machines.must("ssh root@lock1 distrilock lock job -- echo alone"), "alone\n");
+    await machines.must("ssh root@lock1 systemctl reload distrilock");
+    const log = () => machines.must("ssh root@lock1 journalctl -u distrilock");
+    await eventually("the daemon reloads", async () => /tls\.loaded[^]*tls\.loaded/.test(await log()));
+    await machines.must("ssh root@lock1 systemctl stop distrilock");
+    match(await machines.must("ssh root@lock1 cat /var/log/distrilock/audit.jsonl"), /daemon\.stop/);
+    equal(await machines.must("ssh root@lock1 systemctl show -P Result distrilock"), "success\n");
+  },
+);

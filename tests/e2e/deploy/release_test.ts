@@ -1,8 +1,9 @@
-// What a release needs besides the npm tarballs, which runtimes/server_package_test.ts covers.
-import { deepEqual } from "node:assert/strict";
+// Checks of the release that `deno task rehearse` does not cover.
+import { deepEqual, match } from "node:assert/strict";
 import { globSync } from "node:fs";
 import { fileURLToPath } from "node:url";
-import { hasTool } from "../../support/tools.ts";
+import { temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { hasTool, runTool } from "../../support/tools.ts";
 import { runProgram } from "../../clients/typescript/runtimes/toolbox.ts";
 
 const cwd = fileURLToPath(new URL("../../../", import.meta.url));
@@ -17,4 +18,29 @@ Deno.test("deno publish --dry-run accepts the client, and publishes nothing else
 
 Deno.test("actionlint accepts the workflows", { ignore: !hasTool("actionlint") }, async () => {
   await runProgram("actionlint", globSync(".github/workflows/*.yml", { cwd }), { cwd });
+});
+
+Deno.test("the clients' copies of the licence match the original", () => {
+  const read = (path: string) => Deno.readTextFileSync(`${cwd}${path}LICENSE`);
+  const packages = ["client/go/", "client/go/gocronlock/", "client/python/"];
+  deepEqual(packages.filter((path) => read(path) !== read("")), []);
+});
+
+Deno.test("release.sh publishes only from the version's tag", { ignore: !hasTool("jq") }, async () => {
+  // The package does not exist, so nothing is uploaded even if this check is broken.
+  const run = await runTool("env", [
+    "GITHUB_REF=refs/tags/v0.0.1",
+    `${cwd}tools/release.sh`,
+    "publish",
+    "none",
+  ]);
+  match(run!.text, /^Only the release workflow publishes/);
+});
+
+Deno.test("the rehearsal names the tools that are missing", async () => {
+  using directory = temporaryDirectory();
+  Deno.symlinkSync("/usr/bin/dirname", `${directory.path}/dirname`);
+  const run = await runTool("env", [`PATH=${directory.path}`, "/bin/bash", `${cwd}tools/rehearse.sh`]);
+  deepEqual(run!.code, 69);
+  match(run!.text, /Install these tools first: .*helm .*mvn/);
 });

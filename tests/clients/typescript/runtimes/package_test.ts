@@ -13,7 +13,7 @@ const CLIENT = new URL("../../../../client/", import.meta.url);
 const CONSUMER = new URL("./consumer.ts", import.meta.url);
 
 /** Modules with side effects on import. */
-const PROGRAMS = /^(?:cli\/distrilock|typescript\/worker\/(?:browser\/)?distrilock_worker)\.js$/;
+const PROGRAMS = /^(?:cli\/distrilock|.*\/distrilock_worker)\.js$/;
 
 const NODE = { lib: ["es2022"], types: ["node"] } as const;
 const BROWSER = { lib: ["es2022", "dom"], types: [] } as const;
@@ -39,11 +39,9 @@ const COMPILATIONS = {
 
 /** Packages installed alongside the client. */
 const TOOLS = [
-  "@arethetypeswrong",
   "@types",
   "esbuild",
   "jest",
-  "publint",
   "ts-jest",
   "typescript",
   "vite",
@@ -130,13 +128,12 @@ Deno.test("[smoke:npm] the example in the package's README runs unmodified", asy
   ok(Number(request.token) > 0, "the request has a fencing token");
 });
 
-Deno.test("Deno type-checks a program against the package, installed as the README describes", async () => {
+Deno.test("Deno type-checks a program against the package", async () => {
   using directory = temporaryDirectory();
-  const [, install = ""] = /`npm (install [^`]*\.\/package)`/.exec(await readInstalled("README.md")) ?? [];
   const options = { cwd: directory.path };
   await runProgram("cp", ["-r", `${project!.path}/node_modules/@distrilock/client`, "package"], options);
   await Deno.writeTextFile(`${directory.path}/package.json`, "{}");
-  await runProgram("npm", install.split(/\s+/), options);
+  await runProgram("npm", ["install", "--install-links", "./package"], options);
   const program = `import { connect, type ConnectOptions } from "@distrilock/client";
     await using _client = await connect("distrilock://host", {} satisfies ConnectOptions);`;
   await Deno.writeTextFile(`${directory.path}/main.ts`, program);
@@ -166,14 +163,6 @@ for (const [compiler, ways] of Object.entries(COMPILATIONS)) {
     await compile(compiler, ways);
   });
 }
-
-Deno.test("publint and attw find nothing wrong with the package", async () => {
-  await Deno.writeTextFile(`${project!.path}/judge.mjs`, LINT_PACKAGE);
-  deepEqual(
-    JSON.parse(await runProgram("node", ["judge.mjs", project!.tarball], { cwd: project!.path })),
-    [],
-  );
-});
 
 Deno.test("require loads the client even where Node cannot require ES modules", async () => {
   const { path } = project!;
@@ -316,22 +305,6 @@ import { connect } from "@distrilock/client";
 import { WebSocket } from "ws";
 
 export const client = await connect("ws://127.0.0.1:13124", { webSocket: WebSocket });
-`;
-
-/** Script that prints the findings of publint and attw. */
-const LINT_PACKAGE = `
-import { readFileSync } from "node:fs";
-import { checkPackage, createPackageFromTarballData } from "@arethetypeswrong/core";
-import { publint } from "publint";
-
-const { messages } = await publint({ pkgDir: "node_modules/@distrilock/client", strict: true, pack: false });
-// publint suggests a "browser" condition under "imports", but Deno cannot resolve those names in the sources.
-const found = messages.filter(({ code }) => code !== "USE_EXPORTS_OR_IMPORTS_BROWSER");
-const tarball = createPackageFromTarballData(new Uint8Array(readFileSync(process.argv[2])));
-const { problems } = await checkPackage(tarball);
-// The worker script is ESM-only by design and is never loaded from CommonJS.
-const isMeant = ({ entrypoint, kind }) => entrypoint === "./worker" && kind === "CJSResolvesToESM";
-console.log(JSON.stringify([...found, ...problems.filter((problem) => !isMeant(problem))]));
 `;
 
 const OLD = `

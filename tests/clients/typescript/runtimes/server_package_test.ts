@@ -261,10 +261,3 @@ Deno.test("the server package pins the tested Deno and includes third-party lice
   ok(existsSync(`${installed}/LICENSE`));
   match(Deno.readTextFileSync(`${installed}/THIRD_PARTY_NOTICES.txt`), /^=+ hono .*\n\nMIT License/m);
 });
-
-Deno.test("npm publish --dry-run accepts both tarballs", async () => {
-  for (const tarball of tarballs) {
-    const { code, errors } = await host.run("npm", ["publish", "--dry-run", "--offline", tarball]);
-    ok(code === 0 && !errors.includes("auto-corrected"), errors);
-  }
-});

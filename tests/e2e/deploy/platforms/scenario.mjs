@@ -17,6 +17,7 @@ import { setTimeout as delay } from "node:timers/promises";
 const TIMEOUT_MS = 180_000;
 const IS_WINDOWS = process.platform === "win32";
 const NODE = process.execPath;
+const WEBSOCKET_IN_NODE_20 = { NODE_OPTIONS: "--experimental-websocket" };
 
 const [serverCli, ...clis] = process.argv.slice(2).join("\0").split("\0--\0").map((line) => line.split("\0"));
 if (clis.length === 0) clis.push(serverCli);
@@ -47,9 +48,11 @@ for (const cli of clis) {
   }
 }
 await survivesRestart(clis[0]);
+await locksThrough(clis[0], `ws://${httpAddress}`);
 await claimsOnEdit();
 equal((await run(clis[0], "drain")).code, 0);
 equal((await resultOf(daemon)).code, 0);
+await servesTls(clis[0]);
 rmSync(directory, { recursive: true, maxRetries: 10 });
 console.log("passed");
 
@@ -157,6 +160,33 @@ async function claimsOnEdit() {
   await resultOf(mcp);
   equal(await edit(), "{}\n");
   killDaemon();
+}
+
+async function servesTls(cli) {
+  const secrets = join(directory, "secrets");
+  const init = await resultOf(start(serverCli, ["init", secrets, "--servers", "127.0.0.1"], {}));
+  equal(init.code, 0, init.errors);
+  const [cert, key] = ["cert.pem", "key.pem"].map((name) => join(secrets, "servers", "127.0.0.1", name));
+  const flags = ["--directory", join(directory, "tls"), "--tls-cert", cert, "--tls-key", key];
+  const server = start(
+    serverCli,
+    ["serve", ...flags, "--address", address, "--http-address", httpAddress],
+    {},
+  );
+  await eventually("the daemon is ready with TLS", () => {
+    equal(server.code, undefined, "the daemon exited");
+    return server.errors.includes('"daemon.ready"');
+  });
+  const ca = join(secrets, "ca.pem");
+  await locksThrough(cli, `distrilocks://${address}`, { DISTRILOCK_CA_FILE: ca });
+  await locksThrough(cli, `wss://${httpAddress}`, { DENO_CERT: ca, NODE_EXTRA_CA_CERTS: ca });
+  await kill(server);
+}
+
+async function locksThrough(cli, url, env = {}) {
+  const args = ["lock", "job", "--server", url, "--connect-timeout", "1m", "--", NODE, "-v"];
+  const { code, errors } = await resultOf(start(cli, args, { ...env, ...WEBSOCKET_IN_NODE_20 }));
+  equal(code, 0, `${url}: ${errors}`);
 }
 
 async function serve() {
