@@ -78,8 +78,11 @@ wait_for() {
 }
 
 step "Set the version $version and the address $repository"
-git -c safe.directory='*' clone --quiet --depth 1 --no-tags "file://$PWD" "$clone"
+# A new history, because git cannot push several tags from a shallow clone to an empty repository.
+git init --quiet "$clone"
+git -c safe.directory='*' archive HEAD | tar x -C "$clone"
 cd "$clone"
+git add --force .
 # There is no entry for the next version just after a release.
 grep -qi '^## .*unreleased' CHANGELOG.md || printf '## Unreleased\n\n%s\n' "$(<CHANGELOG.md)" >CHANGELOG.md
 deno task --quiet set-release --version "$version" --repository $repository
@@ -94,7 +97,6 @@ done
 step "Start local registries"
 mkdir -m 700 "$LOCAL_REGISTRIES" "$GNUPGHOME"
 git init --quiet --bare "$LOCAL_REGISTRIES/git"
-git -C "$LOCAL_REGISTRIES/git" config receive.shallowUpdate true
 gpg --batch --passphrase '' --quick-generate-key rehearsal@example.invalid rsa2048
 MAVEN_GPG_KEY=$(gpg --armor --export-secret-keys)
 export MAVEN_GPG_KEY

@@ -61,7 +61,8 @@ Deno.test(
     match((await machines.run(install)).errors, /The user distrilock cannot run/);
 
     await machines.must(`ssh root@lock1 chmod 755 /usr/local/bin/node\n${install}`);
-    equal(await machines.must("ssh root@lock1 distrilock lock job -- echo alone"), "alone\n");
+    const lock = "local/bin/distrilock lock job --client-config secrets/clients/admin.json -- echo alone";
+  equal(await machines.must(lock), "alone\n");
     await machines.must("ssh root@lock1 systemctl reload distrilock");
     const log = () => machines.must("ssh root@lock1 journalctl -u distrilock");
     await eventually("the daemon reloads", async () => /tls\.loaded[^]*tls\.loaded/.test(await log()));

@@ -1,5 +1,5 @@
 // Runs `deno task set-release` on a copy of the project. `deno task rehearse` builds and installs its result.
-import { equal, match, ok } from "node:assert/strict";
+import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 import { SOFTWARE_VERSION } from "../../../client/protocol/version.ts";
@@ -24,6 +24,8 @@ const OTHER_VERSIONS = [
   "deno.lock",
   "*/go.sum",
 ];
+/** A line about a dependency, whose version may happen to equal ours. */
+const DEPENDENCY = /"npm:|go\.mod:\t|pom\.xml: {4,}<version>/;
 
 /** The copy. The tests run in order, as an owner would run the commands. */
 let cwd: string;
@@ -77,7 +79,13 @@ Deno.test("set-release rejects bad input and changes nothing", async () => {
 Deno.test("set-release leaves no old version, address or installation behind", async () => {
   await release("--version", "1.99.0", "--repository", FIRST!);
   const excluded = OTHER_VERSIONS.map((path) => `:!${path}`);
-  equal(await grep("-IE", `(^|[^0-9.])${SOFTWARE_VERSION.replaceAll(".", "\\.")}`, "--", ...excluded), "");
+  const mentions = await grep(
+    "-IE",
+    `(^|[^0-9.])${SOFTWARE_VERSION.replaceAll(".", "\\.")}`,
+    "--",
+    ...excluded,
+  );
+  deepEqual(mentions.split("\n").filter((line) => line !== "" && !DEPENDENCY.test(line)), []);
   const placeholder = "example\\.invalid/|invalid\\.example\\.|registry\\.invalid/|<!-- .* first release";
   const kept = ["CHANGELOG.md", "neighbour.txt", "tests/fixtures/", "*/set_release*"].map((path) =>
     `:!${path}`

@@ -115,7 +115,10 @@ export class BareHost {
       }
       reject(new Error(`the daemon ended before it was ready: ${log}`));
     })();
-    const { tcp, http } = await promise;
+    const { tcp, http } = await promise.catch(async (error) => {
+      await Promise.all([child.status, child.stdout.cancel()]);
+      throw error;
+    });
     return {
       server: `distrilock://${tcp}`,
       page: `http://${http}/`,
