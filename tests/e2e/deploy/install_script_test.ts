@@ -1,9 +1,10 @@
 // The install script of `distrilock init`, on a host that is already in use.
 import { equal, match } from "node:assert/strict";
-import { packServer } from "../../../tools/pack_server.ts";
 import { temporaryDirectory } from "../../support/daemon/daemon.ts";
 import { eventually } from "../../support/eventually.ts";
 import { Machines, NO_MACHINES } from "../../support/machines.ts";
+
+const PACK_SERVER = `${import.meta.dirname}/../../../tools/pack_server.ts`;
 
 Deno.test("the install script", { ignore: NO_MACHINES !== undefined }, async (test) => {
   using directory = temporaryDirectory();
@@ -52,7 +53,8 @@ Deno.test(
     await using machines = new Machines(directory.path, ["lock1"]);
     await machines.up("lock1");
     // The machine cannot reach a registry, so install here and copy the result.
-    await machines.must(`npm install --global --prefix local ${await packServer(directory.path)}
+    await machines.must(`"${Deno.execPath()}" run -A "${PACK_SERVER}" >tarball
+    npm install --global --prefix local "$(cat tarball)"
     tar c -C local . | ssh root@lock1 tar x -C /usr/local
     local/bin/distrilock init secrets --servers lock1
     ssh root@lock1 'for node in /bin/node /usr/bin/node /usr/local/bin/node; do rm -f $node; done'
@@ -62,7 +64,7 @@ Deno.test(
 
     await machines.must(`ssh root@lock1 chmod 755 /usr/local/bin/node\n${install}`);
     const lock = "local/bin/distrilock lock job --client-config secrets/clients/admin.json -- echo alone";
-  equal(await machines.must(lock), "alone\n");
+    equal(await machines.must(lock), "alone\n");
     await machines.must("ssh root@lock1 systemctl reload distrilock");
     const log = () => machines.must("ssh root@lock1 journalctl -u distrilock");
     await eventually("the daemon reloads", async () => /tls\.loaded[^]*tls\.loaded/.test(await log()));

@@ -29,9 +29,9 @@ export async function compileProgram(output: string, program = "server/main.ts")
   if (!compiler) throw new Error(`Cannot compile: ${SITE} cannot be reached, and the toolbox has no denort`);
   const denort = `${output}.denort`;
   await Deno.writeFile(denort, stripPayload(await Deno.readFile(compiler.compiled)), { mode: 0o755 });
-  // The older release needs flags for behaviour that is now the default.
+  // The older release must not rewrite the lock file.
   const [task = "", ...rest] = taskArgs;
-  const args = [task, "--unstable-raw-imports", "--frozen", ...rest];
+  const args = [task, "--frozen", ...rest];
   const files = await compile(compiler.deno, args, { DENORT_BIN: denort });
   await Deno.remove(denort);
   return files;
