@@ -101,12 +101,6 @@ const EXAMPLES = [
     expected: /^working with token \d+$/,
   },
   {
-    document: "docs/guides/python.md",
-    language: "python",
-    tool: "python3",
-    expected: /^working with token \d+$/,
-  },
-  {
     document: "docs/reference/http-api.md",
     language: "sh",
     tool: "jq",

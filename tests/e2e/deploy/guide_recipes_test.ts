@@ -178,7 +178,8 @@ Deno.test({ ...requirement, ignore: requirement.ignore || !hasClients }, async (
   const scripts = [
     `cd "$1/client"; "$2" pack --allow-dirty --output "$0/client.tgz" >&2; cd "$0"; tar xzf client.tgz
       node package/cli/distrilock.js lock a -- echo working`,
-    `cd "$0"; go mod init example; go mod edit -replace "$(go list -C "$1/client/go" -m)=$1/client/go"
+    `cd "$0"; go mod init example; module=$(go list -C "$1/client/go" -m)
+      go mod edit -require $module@v0.0.0 -replace "$module=$1/client/go"
       go mod tidy; go run .`,
     'python3 "$0/main.py"',
     `java -cp "${await compiledCore()}" "$0/Rebill.java"`,

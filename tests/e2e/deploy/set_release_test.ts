@@ -50,6 +50,7 @@ Deno.test.beforeAll(async () => {
     "CHANGELOG.md",
     `# Changelog\n\n## ${SOFTWARE_VERSION} (unreleased)\n\n${REPOSITORY}\n\n${OLD_ENTRY}`,
   );
+  write("table.md", `| Address |\n| - |\n| ${REPOSITORY} |\n`);
   write("neighbour.txt", `${REPOSITORY}-tools`);
   await shell("git init -q; git add -A");
 });

@@ -68,7 +68,8 @@ Deno.test("the package contains only its modules, types, README and licence", as
   deepEqual(documents.toSorted(), ["LICENSE", "README.md", "commonjs/package.json", "package.json"]);
   for (const path of modules) {
     const source = path.replace(/^commonjs\//, "").replace(/(\.d\.ts|\.js)$/, ".ts")
-      .replace(/^testing\.ts$/, "../server/testing/mod.ts");
+      .replace(/^testing\.ts$/, "../server/testing/mod.ts")
+      .replace(/^distrilock_worker/, "typescript/worker/$&");
     ok(Deno.statSync(new URL(source, CLIENT)).isFile, `${path} comes from a source of the client`);
     ok(!/_test\.|\/tests?\//.test(path), `${path} is not a test`);
   }
@@ -171,6 +172,15 @@ Deno.test("require loads the client even where Node cannot require ES modules", 
   const args = ["--no-experimental-require-module", "required.cjs"];
   const output = await runProgram("node", args, { cwd: path, env: { DAEMON: daemon.url } });
   deepEqual(JSON.parse(output), { code: "BUSY", isSame: true });
+});
+
+Deno.test("require starts the worker script even where Node cannot require ES modules", async () => {
+  // The worker has started once it listens for messages.
+  const worker = `require("@distrilock/client/worker");
+    setInterval(() => require("worker_threads").parentPort.listenerCount("message") && process.exit(), 10);`;
+  const script = `new worker_threads.Worker(${JSON.stringify(worker)}, { eval: true })`;
+  const options = { cwd: project!.path, signal: AbortSignal.timeout(30_000) };
+  await runProgram("node", ["--no-experimental-require-module", "-e", script], options);
 });
 
 Deno.test("locks can be disposed of where Symbol.asyncDispose is missing, as under jest 29 on Node 20", async () => {
