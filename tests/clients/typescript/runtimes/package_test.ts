@@ -69,6 +69,7 @@ Deno.test("the package contains only its modules, types, README and licence", as
   for (const path of modules) {
     const source = path.replace(/^commonjs\//, "").replace(/(\.d\.ts|\.js)$/, ".ts")
       .replace(/^testing\.ts$/, "../server/testing/mod.ts")
+      .replace("pattern.ts", "pattern.js")
       .replace(/^distrilock_worker/, "typescript/worker/$&");
     ok(Deno.statSync(new URL(source, CLIENT)).isFile, `${path} comes from a source of the client`);
     ok(!/_test\.|\/tests?\//.test(path), `${path} is not a test`);
