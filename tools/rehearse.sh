@@ -39,7 +39,7 @@ finish() {
     echo "The rehearsal of $version passed in $SECONDS s." >&3
   else
     tail -n 40 "$scratch/log" >&3
-    echo "The rehearsal failed. Its files and its log are in $scratch." >&3
+    echo "The rehearsal failed. Its files and its logs are in $scratch." >&3
   fi
 }
 exec 3>&1 >"$scratch/log" 2>&1 </dev/null
@@ -106,7 +106,8 @@ npm install --prefix "$scratch/verdaccio" --ignore-scripts verdaccio@6.2.1
 echo '{ storage: storage, max_body_size: 50mb, packages: { "**": { access: $all, publish: $all } } }' \
   >"$scratch/verdaccio/config.yaml"
 npm_address=$(free_address)
-"$scratch/verdaccio/node_modules/.bin/verdaccio" --config "$scratch/verdaccio/config.yaml" --listen "$npm_address" &
+"$scratch/verdaccio/node_modules/.bin/verdaccio" --config "$scratch/verdaccio/config.yaml" --listen "$npm_address" \
+  &>"$scratch/verdaccio.log" &
 npm_flags=(
   "--registry=http://$npm_address/"
   "--@distrilock:registry=http://$npm_address/"
@@ -132,7 +133,7 @@ npm install "${npm_flags[@]}" --global --prefix "$PWD" distrilock
 bin/distrilock --version | grep -F "$version"
 address=$(free_address)
 http_address=$(free_address)
-bin/distrilock serve --directory locks --address "$address" --http-address "$http_address" &
+bin/distrilock serve --directory locks --address "$address" --http-address "$http_address" &>"$scratch/server.log" &
 wait_for "$http_address/readyz"
 export DISTRILOCK_SERVER=distrilock://$address
 # shellcheck disable=SC2016
