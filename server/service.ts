@@ -249,8 +249,6 @@ export class Service {
       limits,
       scheduler: new Scheduler(clock, () => context.poll.next()),
       afterBatch: () => this.#afterBatch(),
-      // A term's journal collects the changes itself, when its previous write has completed.
-      commit: () => store.hasChanges && replication.wake(),
       outputGate: this.gate,
       onBroken,
     });
@@ -529,11 +527,13 @@ export class Service {
 
   readonly #batch = (work: () => void): void => this.connections.batch(work);
 
-  /** Completes a finished drain, and arms the single timer for the next deadline. */
+  /** Completes a finished drain, wakes the journal, and arms the single timer for the next deadline. */
   #afterBatch(): void {
     const { clock } = this.#context;
     const state = this.#state;
     if (state.name === "draining" && this.#sessions.drain.isComplete()) state.drained.resolve();
+    // A change without output, such as a new wait, must be committed too.
+    if (this.hasChanges) this.#opened.replication.wake();
     if (state.name === "finishing" || state.name === "closed" || this.#isAwaitingPoll) return;
     const dueMs = this.#timers.nextMs();
     if (dueMs >= this.#timerDueMs) return;

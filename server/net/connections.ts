@@ -38,8 +38,6 @@ export interface ConnectionsOptions {
   readonly limits: Limits;
   /** Called at the end of each batch. Frames that it sends are flushed too. */
   readonly afterBatch: () => void;
-  /** Writes pending changes to the journal. Must be called before a client can learn of them. */
-  readonly commit: () => void;
   /** The gate that all output must pass. Absent in the test server. */
   readonly outputGate?: OutputGate | undefined;
   /** Called when a batch throws, after which no state can be trusted. */
@@ -60,10 +58,6 @@ export class Connections {
   /** A closing connection has no protocol handler any more, but still has its socket. */
   readonly #states = new Map<Connection, "open" | "closing">();
   #unflushed: Connection[] = [];
-  /** Whether no batch has run since the last commit. */
-  #isCommitted = false;
-  /** The number of running batches, which can be nested. */
-  #depth = 0;
   #shutdown: Deferred | undefined;
   readonly #onRemoved = new Map<Connection, Deferred>();
 
@@ -164,13 +158,6 @@ export class Connections {
     this.#unflushed.push(connection);
   }
 
-  /** Journals the changes of all batches so far. Transports call it before they write. */
-  readonly commit = (): void => {
-    if (this.#isCommitted) return;
-    this.#isCommitted = this.#depth === 0;
-    this.#options.commit();
-  };
-
   /** Runs a batch through the fair queue. See {@link Scheduler.run}. */
   schedule(work: () => void): Promise<void> | undefined {
     return this.scheduler.run(() => this.batch(work));
@@ -178,20 +165,14 @@ export class Connections {
 
   /** Runs a batch immediately. */
   batch(work: () => void): void {
-    this.#isCommitted = false;
-    this.#depth++;
     try {
       work();
-      // Transports commit before they write. A batch without output, such as a new wait, commits here.
-      if (this.#unflushed.length === 0) this.commit();
       do {
         this.#flush();
         this.#options.afterBatch();
       } while (this.#unflushed.length > 0);
     } catch (error) {
       this.#options.onBroken(error);
-    } finally {
-      this.#depth--;
     }
   }
 

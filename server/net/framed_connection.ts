@@ -10,7 +10,7 @@
  * - closing: the outbox is still being sent, within a time limit. Input is discarded.
  * - closed: the socket is released. `destroy` jumps here from any state.
  *
- * If there is an {@link OutputGate}, frames pass it before they enter the outbox, and so does the close.
+ * Frames pass the {@link OutputGate} before they enter the outbox, and so does the close.
  *
  * @module
  */
@@ -262,7 +262,7 @@ export abstract class FramedConnection implements Connection, Channel {
   }
 
   async #writeLoop(): Promise<void> {
-    // Let the other connections that are ready run first, so that one commit covers them all.
+    // Let the batch finish first, so that one write covers all its frames.
     await undefined;
     try {
       while (this.#outbox.length > 0 || (this.#state === "closing" && this.#heldBytes > 0)) {
@@ -270,7 +270,6 @@ export abstract class FramedConnection implements Connection, Channel {
           await this.#nextRelease();
           continue;
         }
-        this.connections.commit();
         const frames = this.#outbox;
         this.#outbox = [];
         this.#outboxBytes = this.#overdueBytes = 0;
@@ -279,7 +278,6 @@ export abstract class FramedConnection implements Connection, Channel {
       }
       if (this.#state !== "closing") return this.#sending = undefined;
       // The end of the session must reach the journal even if there was no frame to send.
-      this.connections.commit();
       if (this.#gate) await this.#gate.confirmed(WAIT_SLACK_MS);
       if (this.#destroyed.signal.aborted) return;
       this.#destroyIn(LINGER_MS);

@@ -242,7 +242,6 @@ export class HttpServer {
       relay.destroy();
       request.onUndelivered?.();
     }
-    connections.batch(connections.commit);
     return response;
   }
 

@@ -123,7 +123,6 @@ class InProcessConnection implements Connection, Channel {
   }
 
   flush(): void {
-    this.#connections.commit();
     this.liveness.hasWritten = true;
     const written = this.#outbox;
     this.#outbox = [];

@@ -69,7 +69,6 @@ export class MemoryDaemon {
       log: SILENT_LOG,
       scheduler: new Scheduler(this.#clock, () => Promise.resolve()),
       afterBatch: () => this.#armTimer(),
-      commit: () => store.commit(),
       // Test runners report the uncaught error.
       onBroken: (error) => {
         throw error;
