@@ -29,7 +29,7 @@ import { Dispatcher } from "./api/dispatcher.ts";
 import { NativeHandler, type NativeOptions } from "./api/native.ts";
 import { type HandlerFactory, type Protocols, RESPONSE_TIMEOUT_MS } from "./api/protocol_handler.ts";
 import type { HttpContext, Monitoring } from "./api/rest/context.ts";
-import { OriginGuard, type RequestHandler } from "./api/rest/request.ts";
+import { OriginGuard } from "./api/rest/request.ts";
 import type { HttpApp } from "./api/rest/routes.ts";
 import { Backups } from "./backup/backups.ts";
 import type { Config } from "./config/config.ts";
@@ -117,7 +117,7 @@ export interface ServiceContext {
   readonly authenticator: Authenticator;
   readonly reloads: MetricSources["reloads"];
   readonly tracing?: TableObserver | undefined;
-  /** Creates the HTTP routes. Without it, only WebSockets are served. */
+  /** Creates the HTTP routes. A helper daemon has none, and serves no HTTP. */
   readonly createApp?: (parts: HttpContext) => Pick<HttpApp, "handle">;
   /** Returns the daemon's addresses. Clients are served only once they are known. */
   addresses(): DaemonAddresses | undefined;
@@ -156,9 +156,9 @@ export interface OpenedStore {
   readonly keySecret: Uint8Array;
   /** The journal that confirms all output. */
   readonly replication: { wake(): void; readonly outage: string | undefined };
+  readonly cluster: ClusterView;
   /** Set on the active daemon. */
   readonly queryStandbys?: QueryStandbys;
-  readonly cluster?: ClusterView;
   readonly daemons?: Daemons;
   /** On a standby, replaces the handler of the original distrilock's protocol. */
   readonly createProxy?: Protocols["legacy"];
@@ -168,9 +168,9 @@ export interface OpenedStore {
 
 /** Options of {@link Service.restore}. */
 interface RestoreOptions extends Pick<OpenedStore, "queryStandbys" | "cluster"> {
-  readonly signal?: AbortSignal;
+  readonly signal: AbortSignal;
   /** See `Standby.daemon`. */
-  readonly daemonId?: string;
+  readonly daemonId: string;
 }
 
 /** A restored store, with the parts that it was opened with. */
@@ -315,7 +315,7 @@ export class Service {
   static restore(
     context: ServiceContext,
     term: Term,
-    { signal, daemonId = "", ...standbys }: RestoreOptions = {},
+    { signal, daemonId, ...standbys }: RestoreOptions,
   ): Promise<Service> {
     const { clock, limits, openLockFiles: open } = context;
     return Service.open(context, async (parts) => {
@@ -399,13 +399,12 @@ export class Service {
     const { serverName: name, certificateExpires, clock, authenticator } = this.#context;
     const { store, cluster } = this.#opened;
     const expires = certificateExpires();
-    const problem = store.problem ?? (store.available ? undefined : "its store is unavailable.");
     return {
       name,
-      role: cluster?.role ?? "active",
+      role: cluster.role,
       version: SOFTWARE_VERSION,
       certificateExpires: Number.isFinite(expires) ? expires : undefined,
-      error: this.#sessions.drain.hasBegun ? "it is shutting down." : problem,
+      error: this.#sessions.drain.hasBegun ? "it is shutting down." : store.problem,
       wallMs: clock.wallMs(),
       accessKeys: authenticator.fingerprint,
     };
@@ -579,7 +578,7 @@ export class Service {
     const { store, queryStandbys } = this.#opened;
     const recording = this.#recording;
     recording.defer(store.table.observe(recording.use(new LossLog(log))));
-    const terms = queryStandbys ? store.map<PeriodStart>("terms") : new Map();
+    const terms = store.map<PeriodStart>("terms");
     if (!storage) {
       recordTerm(terms, { server: serverName, from: Math.round(clock.wallMs()) });
       return undefined;
@@ -594,9 +593,10 @@ export class Service {
     return new HistoryQueries({ ...common, recorder, queryStandbys, terms, ageMsMax: config.historyAge });
   }
 
-  /** Creates the routes and the HTTP server. */
+  /** Creates the routes and the HTTP server. Standbys may forward to it even if the HTTP port is off. */
   #startHttp(): void {
     const { config, authenticator, serverName, limits, createApp, addresses, tunePort } = this.#context;
+    if (!createApp) return;
     const { store } = this.#opened;
     const { connections } = this;
     const sample = () => ({
@@ -604,7 +604,7 @@ export class Service {
       waiters: store.table.waiterCount - store.table.standbyCount,
       grants: this.#locks.grants,
     });
-    const app = createApp?.({
+    const app = createApp({
       sessions: this.#sessions,
       dispatcher: this.#dispatcher,
       statistics: this.#resources.use(new Statistics(sample)),
@@ -617,8 +617,6 @@ export class Service {
       newStreamId: () => randomString(STREAM_ID_BYTES),
       leases: this.#leases,
     });
-    // A standby may forward HTTP clients although this daemon's own HTTP port is off.
-    if (!config.httpAddress && !app) return;
     const { httpAddress, allowOrigin: origins } = config;
     const originGuard = new OriginGuard({
       origins,
@@ -627,13 +625,12 @@ export class Service {
       isLoopback: !httpAddress || isLoopback(httpAddress),
       allowsAnonymous: () => authenticator.allowsAnonymous,
     });
-    const handleRequest = app?.handle ?? NOT_FOUND;
     const tcpPort = () => addresses()?.tcp?.port;
     this.#http = new HttpServer({
       connections,
       protocols: this.#protocols,
       authenticator,
-      handleRequest,
+      handleRequest: app.handle,
       originGuard,
       tcpPort,
     });
@@ -671,10 +668,10 @@ export class Service {
     };
     return {
       readiness,
-      metrics: async (isVisible) =>
+      metrics: (isVisible) =>
         renderMetrics({
           ...sources,
-          health: await this.#health.forMetrics(),
+          health: this.#health.latest,
           jobs: this.#jobs.forMetrics(isVisible),
           census: this.#locks.census(store.table.allRequests()),
         }),
@@ -729,9 +726,6 @@ function processStats(startSeconds: number): ProcessStats {
   const { user, system } = process.cpuUsage();
   return { cpuSeconds: (user + system) / 1_000_000, residentBytes: Deno.memoryUsage().rss, startSeconds };
 }
-
-/** The HTTP handler used when `createApp` is not given. */
-const NOT_FOUND: RequestHandler = () => Promise.resolve({ status: 404, headers: {} });
 
 /** Limits repeated denials to one audit record per second, so that clients cannot flood the audit log. */
 function throttledAudit(audit: Audit, throttle: Throttle): (event: string, fields: LogFields) => void {

@@ -45,7 +45,7 @@ export type ClusterView =
 export interface HealthMonitorOptions {
   /** Describes this daemon. */
   readonly self: () => ServerReport;
-  readonly cluster: ClusterView | undefined;
+  readonly cluster: ClusterView;
   /** A map of the store, so that the known `servers` and the `announced` findings survive a failover. */
   readonly saved: Map<string, readonly string[]>;
   readonly clock: Clock;
@@ -65,10 +65,11 @@ export class HealthMonitor {
     run: () => void this.#watch().catch(this.#options.onBroken),
   };
   #checking: Promise<Health> | undefined;
-  #latest: Health | undefined;
   /** The findings of the last periodic checks. */
   #recent: (readonly string[])[] = [];
   #isStopped = false;
+  /** The result of the last check. Undefined on a standby, and before the first check. */
+  latest: Health | undefined;
   /** Whether the last check found that this server's clock may be wrong. */
   isClockWrong = false;
 
@@ -81,11 +82,6 @@ export class HealthMonitor {
     return this.#checking ??= this.#check().finally(() => this.#checking = undefined);
   }
 
-  /** Never waits for the network. Resolves to undefined on a standby, and before a cluster's first check. */
-  async forMetrics(): Promise<Health | undefined> {
-    return this.#options.cluster ? this.#latest : await this.check();
-  }
-
   /** Stops expecting a server. Resolves to false unless it is down. */
   async forget(server: string): Promise<boolean> {
     const { servers } = await this.check();
@@ -94,10 +90,10 @@ export class HealthMonitor {
     return this.#save("servers", kept.map(({ name }) => name));
   }
 
-  /** Schedules the next periodic check, if anything depends on it. Call it outside a batch. */
+  /** Schedules the next periodic check. Call it outside a batch. */
   schedule(): void {
-    const { cluster, notifier, timers, clock, batch, healthIntervalMs = INTERVAL_MS } = this.#options;
-    if (this.#isStopped || !(cluster || notifier)) return;
+    const { timers, clock, batch, healthIntervalMs = INTERVAL_MS } = this.#options;
+    if (this.#isStopped) return;
     batch(() => timers.set(this.#task, clock.now() + healthIntervalMs));
   }
 
@@ -109,7 +105,7 @@ export class HealthMonitor {
   async #check(): Promise<Health> {
     const { self, cluster, saved, clock } = this.#options;
     const wallMs = clock.wallMs();
-    if (cluster?.role !== "active") return assessHealth({ servers: [self()], wallMs });
+    if (cluster.role !== "active") return assessHealth({ servers: [self()], wallMs });
     const own = { ...self(), ...cluster.host() };
     const [standbys, etcd] = await Promise.all([cluster.standbys(), cluster.readEtcd?.()]);
     const servers: ServerReport[] = [own, ...standbys];
@@ -118,7 +114,7 @@ export class HealthMonitor {
     const missing = missingServers(saved.get("servers") ?? [], servers.map(({ name }) => name), members);
     for (const name of missing) servers.push({ name, role: "down" });
     this.#save("servers", servers.map(({ name }) => name));
-    return this.#latest = assessHealth({ servers, etcd, hostCount: cluster.hostCount, wallMs });
+    return this.latest = assessHealth({ servers, etcd, hostCount: cluster.hostCount, wallMs });
   }
 
   async #watch(): Promise<void> {
@@ -131,7 +127,7 @@ export class HealthMonitor {
 
   async #findings(): Promise<readonly string[]> {
     const { cluster, self } = this.#options;
-    if (cluster?.role === "standby") {
+    if (cluster.role === "standby") {
       return cluster.outage() === undefined ? [] : [`Server ${self().name} cannot serve clients.`];
     }
     const { problems, warnings } = await this.check();
@@ -147,7 +143,7 @@ export class HealthMonitor {
         text,
         fields: { findings },
       });
-    const isStandby = cluster?.role === "standby";
+    const isStandby = cluster.role === "standby";
     if (findings.length === 0) {
       log.info("health.recovered");
       if (isStandby) notify("server.available", `Server ${self().name} serves clients again.`);
