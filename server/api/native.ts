@@ -70,7 +70,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   /** When the wait of each pending acquire and convert ends, unless it has no limit. */
   readonly #waitEndsMs = new Map<number, number>();
   /**
-   * In a cluster: the locks whose grant is waiting for etcd, and that no other response mentions. Only such a
+   * The locks whose grant is waiting for the journal, and that no other response mentions. Only such a
    * grant may be withdrawn, because every delivered response is a promise [I-22].
    */
   readonly #unreported = new Set<number>();
@@ -152,7 +152,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     );
   }
 
-  /** Decides when a response that etcd has not confirmed is replaced by "unavailable" [P-109]. */
+  /** Decides when a response that the journal has not confirmed is replaced by "unavailable" [P-109]. */
   #deliveryOf(effect: SessionEffect & { readonly request: number }): Delivery | undefined {
     const { type, request: id } = effect;
     const waitEndsMs = this.#waitEndsMs.get(id);

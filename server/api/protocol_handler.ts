@@ -39,7 +39,7 @@ export const CLOSE = {
 
 export type CloseCode = typeof CLOSE[keyof typeof CLOSE];
 
-/** How to treat a frame that a cluster holds back until etcd has confirmed it. */
+/** How to treat a frame that the output gate holds back until the journal has confirmed it. */
 export interface Delivery {
   /** The monotonic time at which to give up. */
   readonly dueMs: number;
@@ -62,14 +62,14 @@ export interface Channel {
    * disconnect proves that the client has exited [P-160].
    */
   readonly isLocal?: boolean | undefined;
-  /** Whether frames are held back until etcd has confirmed them. */
+  /** Whether frames are held back until the journal has confirmed them, as they are except in the test server. */
   readonly isGated?: boolean;
   /** The approximate size of the buffered output, excluding a write in progress. */
   readonly unsentBytes: number;
   /** Counts the connection against the limits of [P-61], or returns the limit that it would exceed. */
   admit(account: string, isResume?: boolean): Fault | undefined;
   /**
-   * Sends one frame. Does nothing once the connection is closing. In a cluster, a frame without a `delivery`
+   * Sends one frame. Does nothing once the connection is closing. A frame without a `delivery`
    * is held for as long as the daemon stays active.
    */
   send(frame: string, delivery?: Delivery): void;

@@ -60,7 +60,7 @@ export interface HistoryRecorderOptions {
   readonly clock: Clock;
   readonly serverName: string;
   /**
-   * Calls `write` once everything so far is known to have happened. In a cluster that is after the next
+   * Calls `write` once everything so far is known to have happened. That is after the next
    * commit, or never: a deposed daemon must not record that it has expired a lock that is still held.
    */
   readonly whenConfirmed: (write: () => void) => void;

@@ -202,7 +202,6 @@ export class TextHandler implements ProtocolHandler, SessionListener {
   }
 
   #respond({ type }: Effect, { verb, timeoutMs }: PendingCommand, line: string): void {
-    if (!this.#channel.isGated) return this.#channel.send(line);
     // The client does not know about a new grant yet. With ON it is prepared to wait.
     const hasLocks = this.#held.size > Number(type === "granted") || verb === "ON";
     const ttlMs = type === "granted" || type === "renewed" ? timeoutMs : undefined;

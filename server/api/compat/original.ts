@@ -184,7 +184,7 @@ export class LegacyHandler implements ProtocolHandler, SessionListener {
     }
     return this.#commands = new LegacyCommands(sessions, this.#session, {
       respond: (request, result, hasLocks) =>
-        this.#respond(request, result, channel.isGated ? legacyDelivery({ sessions, hasLocks }) : undefined),
+        this.#respond(request, result, legacyDelivery({ sessions, hasLocks })),
       onLost: (fault) => fault ? this.fail(fault, CLOSE.policy) : channel.close(CLOSE.policy),
     });
   }

@@ -36,7 +36,7 @@ export class HttpRequest {
   access!: Access;
   /** Called if the response could not be delivered. */
   onUndelivered: (() => void) | undefined;
-  /** In a cluster, how long the response may wait for etcd before it is replaced by "unavailable". */
+  /** How long the response may wait for the journal before it is replaced by "unavailable". */
   confirmWithinMs = RESPONSE_TIMEOUT_MS;
   /** Called if that has happened. */
   onReplaced: (() => void) | undefined;

@@ -8,7 +8,7 @@ export interface HttpResponse {
   readonly status: number;
   readonly headers: Readonly<Record<string, string>>;
   readonly body?: string | ResponseStream;
-  /** Returns the response with its relative times corrected, after a cluster has held it back for `ms`. */
+  /** Returns the response with its relative times corrected, after the output gate has held it back for `ms`. */
   readonly delayed?: (ms: number) => HttpResponse;
 }
 
@@ -29,7 +29,7 @@ export class ResponseStream {
   readonly #done = Promise.withResolvers<"ended" | "aborted">();
   /** Resolves after {@link end} or {@link abort}, or when the client disconnects. */
   readonly done = this.#done.promise;
-  /** In a cluster, resolves to whether the text so far may be sent. */
+  /** Resolves to whether the text so far may be sent. */
   confirm: (() => Promise<boolean>) | undefined;
   #unsent = "";
   #isOpen = true;

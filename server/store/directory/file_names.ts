@@ -1,6 +1,5 @@
 /**
- * Maps lock names to the names of lock files. Values are identified this way when they move between stores,
- * because a directory knows a long name only by its hash.
+ * Maps lock names to the names of lock files. A backup identifies values this way too.
  *
  * @module
  */
