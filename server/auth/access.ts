@@ -35,8 +35,6 @@ export interface Access {
   readonly subject: string;
   /** The account for quotas: the subject, or the address of an anonymous client. */
   readonly account: string;
-  /** Identifies the access key, and therefore the permissions, without revealing the key. */
-  readonly keyId?: string;
   /** Why access was revoked, as a clause for an error message. Once set, every permission check fails. */
   readonly ended: string | undefined;
   /** Whether the key is no longer valid but its subject has another valid key, as after a key rotation. */

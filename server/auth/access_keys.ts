@@ -122,7 +122,6 @@ export class KeyAuthenticator implements Authenticator {
     const hasKey = () => this.knows(owner.subject);
     return {
       ...owner,
-      keyId: `${owner.subject} ${key}`,
       get ended() {
         return rules() ? undefined : KEY_REVOKED;
       },

@@ -431,11 +431,6 @@ export class Resource {
     return this.heldModes | this.convertingModes;
   }
 
-  /** Whether a new request in `mode` would conflict with a holder, a conversion or a waiter. */
-  blocks(mode: Mode): boolean {
-    return (CONFLICTS[mode] & (this.modesAhead | (this.queue?.modes ?? 0))) !== 0;
-  }
-
   /** Whether the entry conflicts with no holder, conversion or waiter ahead of it on this name. */
   canGrant({ mode, request }: QueueEntry): boolean {
     return (CONFLICTS[mode] & this.modesAhead) === 0 && !this.queue?.conflictsAhead(mode, request);

@@ -610,8 +610,8 @@ export class LockTable {
   }
 
   /** Revokes the locks on a name whose admission was lost, and notifies the holders. Waiters stay queued. */
-  lose(name: string, reason: LossReason, now: number): void {
-    this.#lose([...this.resources.get(name)?.held ?? []], now, reason);
+  lose(name: string, now: number): void {
+    this.#lose([...this.resources.get(name)?.held ?? []], now, "store");
     this.retry(name, now);
   }
 

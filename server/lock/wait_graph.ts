@@ -40,13 +40,6 @@ export const SEARCH_STEPS_MAX = 20_000;
 
 type Actor = LockRequest | string;
 
-interface Search {
-  /** The step limit. */
-  readonly stepsMax?: number;
-  /** A new request that is not in the table yet, but is going to block the waiters that it passes. */
-  readonly passing?: LockRequest | undefined;
-}
-
 /**
  * Returns the cycle that queuing `newcomer` would create, starting at one of its actor's waits, or undefined.
  * A conversion must already be listed on its resource, because other waiters queue behind it. An ownerless
@@ -61,7 +54,7 @@ export function findCycle(newcomer: Waiter): Cycle | undefined {
   const others = passing || newcomer instanceof Conversion ? waitsOf(requestOf(newcomer)) : [];
   const waits = new Set([newcomer, ...others]);
   const frontier = [...waits].filter((each) => !isAnyOf(each));
-  return searchFrom(frontier, actorOf(requestOf(newcomer)), { passing });
+  return searchFrom(frontier, actorOf(requestOf(newcomer)), passing);
 }
 
 /** Whether a new request's priority puts it ahead of a waiter that it conflicts with. */
@@ -77,21 +70,24 @@ function entryPassing(request: LockRequest, waiter: Waiter): QueueEntry | undefi
   );
 }
 
-/** Searches breadth first for a path from `frontier`, a list of waits of `goal`, back to `goal`. */
+/**
+ * Searches breadth first for a path from `frontier`, a list of waits of `goal`, back to `goal`. `passing` is
+ * a new request that is not in the table yet, but is going to block the waiters that it passes.
+ */
 function searchFrom(
   frontier: Waiter[],
   goal: Actor,
-  { stepsMax = SEARCH_STEPS_MAX, passing }: Search = {},
+  passing: LockRequest | undefined,
 ): Cycle | undefined {
   const visited = new Set<Actor>();
   const steps = new Map<Waiter, { readonly from: Waiter; readonly blocker: QueueEntry }>();
   const walk = new BlockerWalk();
   for (const waiter of frontier) {
-    if (walk.count + frontier.length > stepsMax) return "too long";
+    if (walk.count + frontier.length > SEARCH_STEPS_MAX) return "too long";
     const passer = passing && entryPassing(passing, waiter);
     if (passer) return trace({ waiter, blocker: passer }, steps);
     for (const blocker of walk.of(waiter)) {
-      if (walk.count + frontier.length > stepsMax) return "too long";
+      if (walk.count + frontier.length > SEARCH_STEPS_MAX) return "too long";
       const actor = actorOf(blocker.request);
       if (actor === goal) return trace({ waiter, blocker }, steps);
       if (visited.has(actor)) continue;
@@ -99,7 +95,7 @@ function searchFrom(
       for (const next of waitsOf(blocker.request)) {
         if (isAnyOf(next)) continue;
         steps.set(next, { from: waiter, blocker });
-        if (frontier.push(next) > stepsMax) return "too long";
+        if (frontier.push(next) > SEARCH_STEPS_MAX) return "too long";
       }
     }
   }

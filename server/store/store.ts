@@ -170,7 +170,7 @@ export class Store implements Admitter {
       timers,
       isAwaited: (name) => table.resources.get(name)?.isAwaited ?? false,
       retry: (name, now) => table.retry(name, now),
-      lose: (name, now) => table.lose(name, "store", now),
+      lose: (name, now) => table.lose(name, now),
       conclude: (now) => table.conclude(now),
     });
   }

@@ -75,7 +75,7 @@ function run(fixture: LockFixture, [who = "", verb = "", ...rest]: string[]): st
   else if (who === "world") {
     scriptResult(fixture, rest.length > 0 ? verb : undefined, (rest[0] ?? verb) as ScriptedResult);
   } else if (who === "retry") fixture.retry(verb || "x");
-  else if (who === "lose") table.lose(verb || "x", "store", fixture.now);
+  else if (who === "lose") table.lose(verb || "x", fixture.now);
   else if (who === "drain") fixture.drain();
   else return runFor(fixture, who as SessionId, [verb, ...rest]);
   return [];

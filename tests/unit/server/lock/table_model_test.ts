@@ -80,7 +80,7 @@ class Run {
         return this.#retry(name);
       case "lose":
         return pair.step(`lose ${name}`, (fixture, model) => {
-          fixture.table.lose(name, "store", fixture.now);
+          fixture.table.lose(name, fixture.now);
           model.lose(name);
         });
       case "drain":
