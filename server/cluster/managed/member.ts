@@ -14,9 +14,7 @@
  *
  * @module
  */
-import { once } from "node:events";
-import { get, type IncomingMessage } from "node:http";
-import { text } from "node:stream/consumers";
+import type { IncomingMessage } from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";
 import { assert } from "../../runtime/assert.ts";
 import type { Log } from "../../runtime/log.ts";
@@ -24,12 +22,7 @@ import { isSystemError } from "../../runtime/system_error.ts";
 import { within } from "../../runtime/within.ts";
 import { EtcdFault, type MemberHealth } from "../../store/etcd/calls.ts";
 import type { ClusterMember, Membership } from "../../store/etcd/grpc_calls.ts";
-import {
-  connectToMember,
-  lookUpMembers,
-  timeoutText,
-  type TlsCredentials,
-} from "../../store/etcd/member_socket.ts";
+import { getFromMember, lookUpMembers, type TlsCredentials } from "../../store/etcd/member_socket.ts";
 import { checkPorts, EtcdProcess, type ExitStatus, type MemberDirectory } from "./etcd_process.ts";
 import { Markers } from "./markers.ts";
 import {
@@ -538,32 +531,16 @@ export class Peers {
 
   /** Returns a host's state, or an error if there is no valid response. */
   async query(host: MemberHost): Promise<PeerState | Error> {
-    const url = peerUrl(this.#cluster, host) + MEMBERS_PATH;
-    // Each query has its own connection, because the listener changes from the daemon to etcd. It must not
-    // offer HTTP/2, which etcd treats as gRPC on a TLS peer port.
-    const socket = connectToMember(new URL(url), "http/1.1", { tls: () => this.#readCredentials() });
-    const timer = setTimeout(
-      () => socket.destroy(new Error(timeoutText(url, PEER_TIMEOUT_MS))),
-      PEER_TIMEOUT_MS,
-    );
+    const url = new URL(MEMBERS_PATH, peerUrl(this.#cluster, host));
+    const options = { tls: () => this.#readCredentials(), callMs: PEER_TIMEOUT_MS };
     try {
-      await once(socket, "connect");
-      const request = get({
-        path: MEMBERS_PATH,
-        headers: { host: new URL(url).host },
-        createConnection: () => socket,
-      });
-      // An error after the response has started also fails the reading of its body.
-      request.on("error", () => {});
-      const [response] = await once(request, "response") as [IncomingMessage];
-      return peerStateOf(response, await text(response));
+      // Each query has its own connection, because the listener changes from the daemon to etcd.
+      const { response, body } = await getFromMember(url, options);
+      return peerStateOf(response, body);
     } catch (error) {
       // The caller retries if the host is down or slow, but retrying cannot fix a missing Deno permission.
       if (error instanceof Deno.errors.NotCapable || !(error instanceof Error)) throw error;
       return error;
-    } finally {
-      clearTimeout(timer);
-      socket.destroy();
     }
   }
 

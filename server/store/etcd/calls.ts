@@ -50,8 +50,6 @@ export class EtcdFault extends Error {
 export interface Page {
   readonly entries: readonly Entry[];
   readonly revision: number;
-  /** Whether more keys follow. */
-  readonly more: boolean;
 }
 
 /** The parameters of a range read. */

@@ -80,9 +80,9 @@ export class GrpcCalls implements EtcdCalls {
   list({ key, end, revision = 0, limit }: PageQuery): Promise<Page> {
     const range = { ...rangeInit({ key, end }), revision: BigInt(revision), limit: BigInt(limit) };
     return this.#callAnyMember(async (channel, options) => {
-      const { header, kvs, more } = await channel.call(KV.method.range, range, options);
+      const { header, kvs } = await channel.call(KV.method.range, range, options);
       this.#identity.check(header);
-      return { entries: kvs.map(entryOf), revision: Number(header?.revision ?? 0n), more };
+      return { entries: kvs.map(entryOf), revision: Number(header?.revision ?? 0n) };
     });
   }
 

@@ -5,10 +5,7 @@
  *
  * @module
  */
-import { once } from "node:events";
-import { get, type IncomingMessage } from "node:http";
-import { text } from "node:stream/consumers";
-import { connectToMember, type MemberSocketOptions } from "./member_socket.ts";
+import { getFromMember, type MemberSocketOptions } from "./member_socket.ts";
 
 export interface MemberMetrics {
   /** How often the member has synced its write-ahead log since it started, and how long that took in all. */
@@ -21,22 +18,12 @@ export async function readMemberMetrics(
   endpoint: string,
   options: MemberSocketOptions & { readonly callMs: number },
 ): Promise<MemberMetrics | undefined> {
-  const url = new URL(endpoint);
-  const socket = connectToMember(url, "http/1.1", options);
-  const timer = setTimeout(() => socket.destroy(new Error("timed out")), options.callMs);
   try {
-    await once(socket, "connect");
-    const request = get({ path: "/metrics", headers: { host: url.host }, createConnection: () => socket });
-    // An error after the response has started also fails the reading of its body.
-    request.on("error", () => {});
-    const [response] = await once(request, "response") as [IncomingMessage];
-    return parseMemberMetrics(await text(response));
+    const { body } = await getFromMember(new URL("/metrics", endpoint), options);
+    return parseMemberMetrics(body);
   } catch {
     // The member's status reports why it is unreachable.
     return undefined;
-  } finally {
-    clearTimeout(timer);
-    socket.destroy();
   }
 }
 

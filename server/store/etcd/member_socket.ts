@@ -4,8 +4,11 @@
  *
  * @module
  */
+import { once } from "node:events";
+import { get, type IncomingMessage } from "node:http";
 import net from "node:net";
 import type { Duplex } from "node:stream";
+import { text } from "node:stream/consumers";
 import { DenoTlsStream } from "../../../client/typescript/transport/deno_tls.ts";
 import {
   addressesOf,
@@ -54,6 +57,30 @@ export function connectToMember(
     tune?.(connection.localAddr.port);
     return connection;
   });
+}
+
+/**
+ * Sends a GET request on a connection of its own. It does not offer HTTP/2, which etcd treats as gRPC on a
+ * TLS peer port. Rejects if the connection fails, or the response is incomplete after `callMs`.
+ */
+export async function getFromMember(
+  url: URL,
+  options: MemberSocketOptions & { readonly callMs: number },
+): Promise<{ readonly response: IncomingMessage; readonly body: string }> {
+  const { callMs } = options;
+  const socket = connectToMember(url, "http/1.1", options);
+  const timer = setTimeout(() => socket.destroy(new Error(timeoutText(url.href, callMs))), callMs);
+  try {
+    await once(socket, "connect");
+    const request = get({ path: url.pathname, headers: { host: url.host }, createConnection: () => socket });
+    // An error after the response has started also fails the reading of its body.
+    request.on("error", () => {});
+    const [response] = await once(request, "response") as [IncomingMessage];
+    return { response, body: await text(response) };
+  } finally {
+    clearTimeout(timer);
+    socket.destroy();
+  }
 }
 
 /**

@@ -85,7 +85,7 @@ export class FakeEtcd {
     revision ||= this.revision;
     if (revision < this.#compacted) throw fault("compacted", { reason: "compacted" });
     const found = this.#range(key, end, revision);
-    return { entries: found.slice(0, limit), revision: this.revision, more: found.length > limit };
+    return { entries: found.slice(0, limit), revision: this.revision };
   }
 
   get(key: string, revision = this.revision): Entry | undefined {
