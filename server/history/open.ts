@@ -7,7 +7,7 @@ import type { Libc } from "../../ffi/libc.ts";
 import { type Config, managedCluster } from "../config/config.ts";
 import type { Log } from "../runtime/log.ts";
 import { isSystemError } from "../runtime/system_error.ts";
-import { PRIVATE_DIRECTORY } from "../store/directory/private_directory.ts";
+import { privateDirectoryOf } from "../store/directory/local/owner.ts";
 import { isOnNfs } from "../store/directory/nfs/mount.ts";
 import type { HistoryStorage } from "./entries.ts";
 import { HistoryThread } from "./thread.ts";
@@ -23,7 +23,7 @@ export function openHistory(config: Config, libc: Libc | undefined, log: Log): H
 
 function localDirectory(config: Config, libc: Libc | undefined, log: Log): string | undefined {
   const { historyDirectory: chosen } = config;
-  const own = config.etcd ? managedCluster(config)?.directory : `${config.directory}/${PRIVATE_DIRECTORY}`;
+  const own = config.etcd ? managedCluster(config)?.directory : privateDirectoryOf(config.directory);
   const directory = chosen ?? own;
   if (directory === undefined) return undefined;
   const warn = (cause: string) =>

@@ -39,7 +39,7 @@ export interface ActiveDaemon {
 }
 
 /** Returns why this process cannot connect to a daemon's peer port, if their versions differ. */
-export function linkMismatch({ link = 0, version = "from before 0.1.0" }: ActiveDaemon): string | undefined {
+export function linkMismatch({ link, version }: ActiveDaemon): string | undefined {
   if (link === LINK.link) return undefined;
   return `the active server runs distrilock ${version} with link version ${link}, and this one ` +
     `${LINK.version} with link version ${LINK.link}. Upgrade ${

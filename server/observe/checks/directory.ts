@@ -28,7 +28,7 @@ import {
 import type { Log } from "../../runtime/log.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
 import { CLOCK_START_MS } from "../../store/token_floor.ts";
-import { PRIVATE_DIRECTORY } from "../../store/directory/private_directory.ts";
+import { PRIVATE_DIRECTORY } from "../../store/directory/local/owner.ts";
 import { type Mount, mountOf, nfsFacts } from "../../store/directory/nfs/mount.ts";
 import { type Finding, findings, formatFinding } from "./finding.ts";
 import { assessNfs, type NfsProbeCalls, probeNfs } from "./nfs.ts";

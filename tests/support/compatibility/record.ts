@@ -10,7 +10,7 @@ import { fileURLToPath } from "node:url";
 import { connect } from "../../../client/mod.ts";
 import { SOFTWARE_VERSION } from "../../../client/protocol/version.ts";
 import { openHistory } from "../../../server/history/open.ts";
-import { PRIVATE_DIRECTORY } from "../../../server/store/directory/private_directory.ts";
+import { PRIVATE_DIRECTORY } from "../../../server/store/directory/local/owner.ts";
 import { decodeLines, encodeLine } from "../../../server/store/journal/codec.ts";
 import { startDaemon, startOnEtcd, temporaryDirectory } from "../daemon/daemon.ts";
 import type { RawMessage } from "../daemon/raw_peer.ts";

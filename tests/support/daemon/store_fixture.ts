@@ -18,9 +18,8 @@ import { NO_AUTHENTICATION, OPEN_ACCESS } from "../../../server/auth/access.ts";
 import { Secret } from "../../../server/session/session.ts";
 import { Sessions } from "../../../server/session/sessions.ts";
 import { LocalJournal } from "../../../server/store/directory/local/journal.ts";
-import { ownDirectory, pathOf } from "../../../server/store/directory/local/owner.ts";
+import { ownDirectory, pathOf, PRIVATE_DIRECTORY } from "../../../server/store/directory/local/owner.ts";
 import { LocalLockFiles } from "../../../server/store/directory/lock_files/lock_files.ts";
-import { PRIVATE_DIRECTORY } from "../../../server/store/directory/private_directory.ts";
 import { Store } from "../../../server/store/store.ts";
 import { IS_SHORT } from "../short_run.ts";
 

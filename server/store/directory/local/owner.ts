@@ -10,10 +10,11 @@ import type { Libc } from "../../../../ffi/libc.ts";
 import { withErrorContext } from "../../../runtime/system_error.ts";
 import { EarlierFormatError } from "../../journal/format.ts";
 import { SharingError } from "../errors.ts";
-import { PRIVATE_DIRECTORY } from "../private_directory.ts";
 import { ifExists, openFile } from "./files.ts";
 
-/** Returns the subdirectory for everything other than lock files. */
+/** The subdirectory for everything other than lock files. */
+export const PRIVATE_DIRECTORY = ".distrilock";
+
 export function privateDirectoryOf(directory: string): string {
   return `${directory}/${PRIVATE_DIRECTORY}`;
 }
@@ -101,12 +102,7 @@ export function ownDirectory(directory: string): OwnerFile {
   const owner = new OwnerFile(directory);
   if (owner.tryLock()) return owner;
   owner[Symbol.dispose]();
-  throw inUse(directory);
-}
-
-/** Returns the error for a directory that cannot be used exclusively. */
-export function inUse(directory: string): SharingError {
-  return new SharingError(
+  throw new SharingError(
     `Cannot get exclusive use of ${directory}: another server is using it. Stop that server, or use a different directory.`,
   );
 }
