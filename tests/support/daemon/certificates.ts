@@ -31,14 +31,13 @@ export function hasOpenssl(): boolean {
 /** Starts a TLS daemon on a new directory. `ca` is the CA certificate in PEM. */
 export async function startTlsDaemon(
   flags: readonly string[] = [],
-  environment: Readonly<Record<string, string>> = {},
 ): Promise<DaemonProcess & { readonly ca: string }> {
   await using started = new AsyncDisposableStack();
   const { path } = started.use(temporaryDirectory());
   const { ca, cert, key } = makeCertificates(path, "right");
   const all = ["--tls-cert", cert, "--tls-key", key, ...flags];
   const daemon = started.use(
-    await startDaemonProcess({ flags: all, environment, permissions: [`--allow-read=${path}`] }),
+    await startDaemonProcess({ flags: all, permissions: [`--allow-read=${path}`] }),
   );
   const resources = started.move();
   return Object.assign(daemon, {

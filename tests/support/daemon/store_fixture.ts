@@ -7,7 +7,6 @@ import { equal, ok } from "node:assert/strict";
 import { existsSync } from "node:fs";
 import type { ValueBlock } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
-import type { FileCalls } from "../../../ffi/file_calls.ts";
 import { Libc } from "../../../ffi/libc.ts";
 import type { Effect, Refused, SessionId } from "../../../server/lock/commands.ts";
 import { BatchClock } from "../../../server/runtime/clock.ts";
@@ -25,11 +24,7 @@ import { IS_SHORT } from "../short_run.ts";
 
 /** Overrides for a daemon's defaults. */
 export interface FixtureOptions {
-  readonly keepFiles?: boolean;
   readonly locksMax?: number;
-  readonly idleFilesMax?: number;
-  /** The system calls for lock files. */
-  readonly calls?: FileCalls;
   /** Opens the journal. */
   readonly openRecordFile?: (path: string) => Deno.FsFile;
 }
@@ -152,7 +147,7 @@ export class FixtureDaemon {
   }
 
   async start(options: FixtureOptions): Promise<void> {
-    const { calls = LIBC, keepFiles = false, locksMax = Infinity, idleFilesMax = 100 } = options;
+    const { locksMax = Infinity } = options;
     const [fixture, timers, { directory }] = [this.#fixture, this.#timers, this.#fixture];
     const clock = new BatchClock({
       now: () => fixture.nowMs,
@@ -164,7 +159,7 @@ export class FixtureDaemon {
       ...DEFAULT_LIMITS,
       locksMax,
       lockFilesMax: 10_000,
-      idleFilesMax,
+      idleFilesMax: 100,
       dataBytesMax: Infinity,
     };
     const pause = () => Promise.resolve();
@@ -185,9 +180,9 @@ export class FixtureDaemon {
       openLockFiles: (host) =>
         new LocalLockFiles(host, {
           ...limits,
-          calls,
+          calls: LIBC,
           directory,
-          keepFiles,
+          keepFiles: false,
           entries: LIBC.list(directory),
           log,
         }),

@@ -16,11 +16,8 @@ import {
 } from "../../../server/store/etcd/calls.ts";
 import { yieldEventLoop } from "../event_loop.ts";
 
-/**
- * The fault to inject into a transaction: none; response lost; request lost; delayed until {@link
- * FakeEtcd.deliver}; or rejected because of missing permissions.
- */
-export type TransactionFault = "fine" | "response-lost" | "request-lost" | "late" | "denied";
+/** The fault to inject into a transaction. "denied" rejects it because of missing permissions. */
+export type TransactionFault = "fine" | "response-lost" | "request-lost" | "denied";
 
 /** etcd's default `--max-request-bytes`. */
 const REQUEST_BYTES_MAX = 1.5 * 2 ** 20;
@@ -36,7 +33,6 @@ export class FakeEtcd {
   space: "free" | "filling" | "full" = "free";
   /** Every version of every key, oldest first. A deletion has no entry. */
   readonly #versions = new Map<string, { readonly revision: number; readonly entry?: Entry }[]>();
-  readonly #late: Transaction[] = [];
   #compacted = 0;
 
   /** Creates a client for one daemon. */
@@ -46,8 +42,7 @@ export class FakeEtcd {
         await this.#travel();
         const injected = this.faultFor(transaction, client);
         if (injected === "denied") throw fault("permission denied", { reason: "denied" });
-        if (injected === "late") this.#late.push(transaction);
-        if (injected === "late" || injected === "request-lost") throw fault(injected, { ambiguous: true });
+        if (injected === "request-lost") throw fault(injected, { ambiguous: true });
         const outcome = this.transact(transaction);
         await this.#travel();
         if (injected === "response-lost") throw fault(injected, { ambiguous: true });
@@ -116,11 +111,6 @@ export class FakeEtcd {
   /** Whether {@link compact} has discarded a revision. */
   isCompacted(revision: number): boolean {
     return revision < this.#compacted;
-  }
-
-  /** Applies the delayed transactions. */
-  deliver(): void {
-    for (const transaction of this.#late.splice(0)) this.transact(transaction);
   }
 
   /** Discards the revision history. */

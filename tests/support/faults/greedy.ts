@@ -9,6 +9,7 @@ import { UPGRADE } from "../daemon/raw_http.ts";
 
 /** Batch size in characters. Each client keeps two batches in flight. */
 const BATCH_LENGTH = 32_768;
+const CLIENT_COUNT = 8;
 const ENCODER = new TextEncoder();
 
 interface Kind {
@@ -73,7 +74,6 @@ export type GreedyKind = keyof typeof KINDS;
 interface Workload {
   readonly ports: Pick<DaemonAddress, "tcpPort" | "httpPort">;
   readonly kind: GreedyKind;
-  readonly clients: number;
   readonly responses: Int32Array<SharedArrayBuffer>;
   readonly caCerts: string[] | undefined;
 }
@@ -88,11 +88,11 @@ export interface Greedy extends Disposable {
 export function startGreedy(
   { tcpPort, httpPort }: DaemonAddress,
   kind: GreedyKind,
-  { clients = 8, caCerts }: { readonly clients?: number; readonly caCerts?: string[] } = {},
+  { caCerts }: { readonly caCerts?: string[] } = {},
 ): Greedy {
   const responses = new Int32Array(new SharedArrayBuffer(4));
   const worker = new Worker(import.meta.url, { type: "module" });
-  worker.postMessage({ ports: { tcpPort, httpPort }, kind, clients, responses, caCerts } satisfies Workload);
+  worker.postMessage({ ports: { tcpPort, httpPort }, kind, responses, caCerts } satisfies Workload);
   return {
     get responses() {
       return Atomics.load(responses, 0);
@@ -180,6 +180,6 @@ async function runClient({ ports, kind, responses, caCerts }: Workload, client: 
 if (import.meta.main) {
   addEventListener("message", (event) => {
     const { data } = event as MessageEvent<Workload>;
-    for (let client = 0; client < data.clients; client++) void runClient(data, client);
+    for (let client = 0; client < CLIENT_COUNT; client++) void runClient(data, client);
   });
 }

@@ -34,10 +34,9 @@ export interface ServerProcess extends AsyncDisposable {
 export async function startServer(
   program: string,
   args: readonly string[],
-  { ready, signal, uid, limitMs }: {
+  { ready, signal, uid }: {
     readonly ready: RegExp;
     readonly signal: Deno.Signal;
-    readonly limitMs?: number;
     readonly uid?: number | undefined;
   },
 ): Promise<ServerProcess> {
@@ -70,7 +69,7 @@ export async function startServer(
     await reading;
   };
   try {
-    await within(`${program} is ready`, isReady.promise, limitMs);
+    await within(`${program} is ready`, isReady.promise);
   } catch (error) {
     await end();
     throw error;
