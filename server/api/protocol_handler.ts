@@ -62,7 +62,9 @@ export interface Channel {
    * disconnect proves that the client has exited [P-160].
    */
   readonly isLocal?: boolean | undefined;
-  /** Whether frames are held back until the journal has confirmed them, as they are except in the test server. */
+  /**
+   * Whether frames are held back until the journal has confirmed them, as they are except in the test server.
+   */
   readonly isGated?: boolean;
   /** The approximate size of the buffered output, excluding a write in progress. */
   readonly unsentBytes: number;

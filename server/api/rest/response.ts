@@ -8,7 +8,9 @@ export interface HttpResponse {
   readonly status: number;
   readonly headers: Readonly<Record<string, string>>;
   readonly body?: string | ResponseStream;
-  /** Returns the response with its relative times corrected, after the output gate has held it back for `ms`. */
+  /**
+   * Returns the response with its relative times corrected, after the output gate has held it back for `ms`.
+   */
   readonly delayed?: (ms: number) => HttpResponse;
 }
 
