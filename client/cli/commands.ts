@@ -129,13 +129,13 @@ const LABEL_OPTION: OptionSpec = {
   help: "Attach a metadata label; can be used up to 8 times",
 };
 
-/** The options that select a lease. */
 const ATTEMPT_OPTION: OptionSpec = {
   name: "attempt",
   value: "N",
   help: "Start attempt N, which revokes earlier attempts, and print the new token that later commands need",
 };
 
+/** The options that select a lease. */
 const KEY_OPTIONS: readonly OptionSpec[] = [
   {
     name: "key-file",

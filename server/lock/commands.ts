@@ -227,8 +227,6 @@ export interface Renewed extends LockCommand {
   readonly expires?: number;
   /** The time remaining until `expires`. */
   readonly expiresInMs?: number;
-  /** The lock's TTL. Absent if the lock needs no renewal. */
-  readonly ttlMs?: number;
 }
 
 /** The store has confirmed that the lock is still held. */

@@ -308,11 +308,11 @@ function keptUntilOf(lock: LockRequest, epochMs: number): number | undefined {
 /** Builds the response to a renewal. `endsMs`, the new expiry time, and `now` are both monotonic. */
 export function renewed(
   { session, request, lock }: LockCommand,
-  { endsMs, ttlMs }: Pick<LockRequest, "endsMs" | "ttlMs">,
+  { endsMs }: Pick<LockRequest, "endsMs">,
   { now, epochMs }: { readonly now: number; readonly epochMs: number },
 ): Renewed {
   const expires = wallTime(endsMs, epochMs);
-  const response = { type: "renewed", session, request, lock, ...ttlMs < Infinity && { ttlMs } } as const;
+  const response = { type: "renewed", session, request, lock } as const;
   // Round down, so that the holder never overestimates its time. The epsilon keeps floating-point error from
   // shortening a full TTL, which the client would take to mean that `maxHold` is near [P-43].
   const expiresInMs = Math.max(0, Math.floor(endsMs - now + 0.001));
