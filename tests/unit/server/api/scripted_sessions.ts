@@ -26,6 +26,7 @@ export class ScriptedSessions {
   isDraining = false;
   /** Authenticates clients. */
   readonly authenticator: Authenticator = NO_AUTHENTICATION;
+  readonly clock = { now: () => 0 };
   #listener: SessionListener | undefined;
 
   /** Implements only the subset that protocol handlers use. */
