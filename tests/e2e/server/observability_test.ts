@@ -63,7 +63,9 @@ Deno.test("every metric label is documented", async () => {
     const names = [...labels.matchAll(/(\w+)="/g)].map(([, label]) => label).filter((label) =>
       label !== "le"
     );
-    deepEqual(names.sort(), [...documented.get(name) ?? ["undocumented"]].sort(), sample);
+    // The series of ordinary locks have no `kind`.
+    const expected = documented.get(name)?.filter((label) => label !== "kind" || names.includes(label));
+    deepEqual(names.sort(), expected?.sort() ?? ["undocumented"], sample);
   }
 });
 

@@ -206,7 +206,7 @@ Deno.test("[H-6] after a restart, an HTTP lock stays held until its last renewal
   ];
   const { key } = await peer.acquire({ name: "brief", ttl: 2_000 });
   await peer.acquire({ name: "second", ttl: 60_000 }, { key });
-  for (const [{ lock, key, version }, ttl] of [[longer, 60_000], [shorter, 100]] as const) {
+  for (const [{ lock, key, version }, ttl] of [[longer, 60_000], [shorter, "100ms"]] as const) {
     equal((await peer.request(`POST /v1/locks/${lock}/renew`, { key, body: { ttl, version } })).status, 200);
   }
   await daemon.restart();
