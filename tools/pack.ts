@@ -218,7 +218,7 @@ export async function run(program: string, args: readonly string[], cwd: string)
   const { success, stdout, stderr } = await command.output();
   const log = [stdout, stderr].map((bytes) => new TextDecoder().decode(bytes)).join("\n");
   if (success) return log;
-  throw new Error(`Cannot build the package: ${program} ${args[0]} failed\n${log}`);
+  throw new Error(`${program} ${args.join(" ")} failed\n${log}`);
 }
 
 if (import.meta.main) console.log(await packClient(`${ROOT}dist`));

@@ -67,6 +67,12 @@ Deno.test("[P-20] daemons on one directory agree on names, and show the holder o
   equal((await other.who(path)).held[0]?.path, path);
 });
 
+Deno.test("a client's prefix is not removed from the names of servers", async () => {
+  await using daemon = await startDaemon({ flags: ["--server-name=billing-1"], requires: "one server" });
+  await using client = await connect(daemon.url, { prefix: "billing-" });
+  deepEqual((await client.administrator.health()).servers.map(({ name }) => name), ["billing-1"]);
+});
+
 Deno.test("a client's prefix is added to the names it sends and removed from those it receives", async () => {
   await using daemon = await startDaemon();
   await using plain = await connect(daemon.url);
