@@ -87,6 +87,7 @@ git add --force .
 grep -qi '^## .*unreleased' CHANGELOG.md || printf '## Unreleased\n\n%s\n' "$(<CHANGELOG.md)" >CHANGELOG.md
 deno task --quiet set-release --version "$version" --repository $repository
 git -c user.name=rehearsal -c user.email=rehearsal@example.invalid commit --quiet --no-gpg-sign --all -m Release
+deno task --quiet test tests/tidy tests/conformance/compatibility_test.ts
 
 for package in java python npm go helm; do
   step "Build and check $package"

@@ -10,6 +10,7 @@
  * @module
  */
 import { execFileSync } from "node:child_process";
+import { existsSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 import { parseArgs } from "node:util";
 
@@ -119,6 +120,14 @@ export function setRelease(root: string, version: string, newRepository?: string
   return changed;
 }
 
+/** Records the fixtures of a new minor version, which the tests require. */
+function recordFixtures(root: string, version: string): void {
+  const folder = RECORDED + version.split(".", 2).join(".");
+  if (existsSync(`${root}/${folder}`)) return;
+  execFileSync(Deno.execPath(), ["run", "-A", "tests/support/compatibility/record.ts"], { cwd: root });
+  console.log(`Recorded ${folder}. Add it to the commit.`);
+}
+
 function readArguments() {
   try {
     const options = { version: { type: "string" }, repository: { type: "string" } } as const;
@@ -131,7 +140,9 @@ function readArguments() {
 if (import.meta.main) {
   try {
     const { version = "", repository } = readArguments();
-    const { length } = setRelease(fileURLToPath(new URL("../", import.meta.url)), version, repository);
+    const root = fileURLToPath(new URL("../", import.meta.url));
+    const { length } = setRelease(root, version, repository);
+    recordFixtures(root, version);
     console.log(`Changed ${length} files. Review and commit them, then push the tag v${version}.`);
   } catch (error) {
     if (!(error instanceof InputError)) throw error;

@@ -4,6 +4,8 @@ name: Release
 on:
   push:
     tags: ["v*"]
+  # A trial, which builds and tests everything but publishes nothing.
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -18,6 +20,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - name: Check that set-release has been run for this tag and repository
+        if: github.event_name == 'push'
         run: |
           test "$GITHUB_REF_NAME" = "v$(jq -r .version deno.json)"
           test "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" = "$(jq -r .repository deno.json)"
@@ -53,7 +56,7 @@ jobs:
       - run: npx -y deno@2.9.6 task compile
       - name: Test the binary, including TLS and WebSocket
         run: node tests/e2e/deploy/platforms/scenario.mjs "$PWD/dist/$FILE"
-      - run: tar czf "distrilock-${GITHUB_REF_NAME#v}-$PLATFORM.tar.gz" LICENSE -C dist "$FILE"
+      - run: tar czf "distrilock-$(jq -j .version deno.json)-$PLATFORM.tar.gz" LICENSE -C dist "$FILE"
       - uses: actions/upload-artifact@v4
         with:
           name: binary-${{ matrix.platform }}
@@ -89,6 +92,7 @@ jobs:
   # Every step can be repeated, so rerun this job if it fails halfway.
   publish:
     needs: [test, binary, packages]
+    if: github.event_name == 'push'
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     environment: release

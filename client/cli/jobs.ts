@@ -64,7 +64,12 @@ export function readSchedule(args: ParsedArgs): JobParams {
 async function register(args: ParsedArgs, name: string): Promise<number> {
   const schedule = readSchedule(args);
   const isNew = await withClient(args, (client) => registerJob(client.jobClient, name, schedule));
-  if (!isNew) printMessage(`Job "${name}" already exists, and was not changed.`);
+  if (!isNew) {
+    printMessage(
+      `Job "${name}" already exists, and keeps its schedule until the next "once". To replace the job now, ` +
+        "remove it first with --remove.",
+    );
+  }
   return EXIT_CODES.ok;
 }
 
