@@ -135,8 +135,7 @@ export async function lead(args: ParsedArgs): Promise<number> {
         });
         exitCode = code ?? EXIT_CODES.unreachable;
         if (code === undefined || signals.requestedExit(code) || NOT_RUN.has(code)) return ending.abort();
-        if (lock.signal.aborted) return;
-        // Omit code 76, which may come from the supervisor terminating the command before the lock expired.
+        // Omit code 76, which may mean that the supervisor has terminated the command.
         const how = code === EXIT_CODES.lost ? "exited" : `exited with ${code}`;
         printMessage(`The command ${how}. It will restart when this host is re-elected.`);
       }).finally(() => clearTimeout(noticeTimer));
