@@ -3,7 +3,7 @@ import { isRefused } from "../../../../server/cluster/host_monitor.ts";
 import { GrpcCalls } from "../../../../server/store/etcd/grpc_calls.ts";
 import { freePorts } from "../../../support/ports.ts";
 
-Deno.test("[P-162] a member that is not running is told from one that is silent", async () => {
+Deno.test("[P-162] a stopped member is distinguished from a silent one", async () => {
   const failsWith = async (url: string, isExpected: (error: unknown) => boolean) => {
     const calls = new GrpcCalls({ endpoints: [url], callMs: 300 });
     await rejects(calls.members(), isExpected).finally(() => calls.close());

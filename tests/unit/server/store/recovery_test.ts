@@ -158,7 +158,7 @@ Deno.test("a standby with another link version says which server to upgrade, and
   equal((await tryLock(active.rest, "a")).status, 201);
 });
 
-Deno.test("[P-10] a client of another version is told the server's version, and what to upgrade", async () => {
+Deno.test("[P-10] the error for a client of another version names the server's version, and what to upgrade", async () => {
   await using daemon = await startDaemon();
   await using peer = await connectRaw(daemon, "tcp", { hello: false });
   const unknownField = await peer.request({ id: 1, op: "hello", version: 1, visit: true });
