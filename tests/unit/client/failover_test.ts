@@ -751,6 +751,30 @@ Deno.test("Client retries only read-only requests on another server", async () =
   await opened.client.close();
 });
 
+Deno.test("Client retries every query in a new session", async () => {
+  const opened = await openWithServers();
+  const { client, client: { administrator } } = opened;
+  const queries = Object.entries({
+    explain: client.explain("a"),
+    list: client.list().next(),
+    history: client.history(),
+    top: client.top(),
+    overview: client.overview(),
+    jobs: client.jobs(),
+    sessions: administrator.sessions().next(),
+    status: administrator.status(),
+    health: administrator.health(),
+  });
+  const outcomes = queries.map(([op, query]) => rejects(query, { code: "LIMIT" }, op));
+  await settle();
+  opened.server.disconnect();
+  await acceptReconnect(opened);
+  const { server } = opened.network;
+  for (const { id } of server.received.splice(0)) server.refuse(id, "LIMIT");
+  await Promise.all(outcomes);
+  await client.close();
+});
+
 Deno.test("Client.close ends at once while no server responds", async () => {
   const opened = await openWithServers();
   const waiting = opened.client.acquire("a");
