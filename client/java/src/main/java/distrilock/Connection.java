@@ -21,8 +21,6 @@ final class Connection implements AutoCloseable {
   /** Generous, because the response to a resume lists all the locks of a session. */
   private static final int MESSAGE_BYTES_MAX = 64 << 20;
 
-  final Server server;
-
   /** The response to the hello, and when that request was sent. */
   Message hello;
 
@@ -41,8 +39,7 @@ final class Connection implements AutoCloseable {
   /** What arrived together with the response of {@link #exchange}, such as a grant or a loss. */
   private List<Message> unread = List.of();
 
-  Connection(Server server, Socket socket, Socket stream) throws IOException {
-    this.server = server;
+  Connection(Socket socket, Socket stream) throws IOException {
     this.socket = socket;
     input = stream.getInputStream();
     output = stream.getOutputStream();

@@ -54,7 +54,7 @@ final class Dialer {
       socket.setTcpNoDelay(true);
       socket.setSoTimeout((int) timeoutMs);
       Socket stream = server.usesTls() ? secure(socket, server) : socket;
-      var connection = new Connection(server, socket, stream);
+      var connection = new Connection(socket, stream);
       var hello = Json.object("version", PROTOCOL_VERSION, "accessKey", settings.accessKey.get());
       hello.putAll(fields);
       connection.helloSent = Moment.now();

@@ -75,7 +75,7 @@ public final class Operator {
   private static Message request(String op, Map<String, Object> fields) {
     Server server = Server.parse(System.getenv("DISTRILOCK_SERVER"));
     try (var socket = new Socket(server.host(), server.port())) {
-      var connection = new Connection(server, socket, socket);
+      var connection = new Connection(socket, socket);
       connection.exchange(Connection.frame(1, "hello", Json.object("version", 1)));
       Message response = connection.exchange(Connection.frame(2, op, fields));
       assertFalse(response.has("error"), response::toString);
