@@ -14,13 +14,12 @@
  *
  * @module
  */
-/** @import { NameState } from "../../client/protocol/messages.ts" */
 /** @import { Api } from "./api.js" */
 /** @import { Board, BoardEvent } from "./board.js" */
 import { ApiError } from "./api.js";
 
 /** The maximum number of names to load. The rest are reachable by prefix search. */
-export const NAMES_MAX = 20_000;
+const NAMES_MAX = 20_000;
 const PAGE_SIZE = 1_000;
 /** Rate limit for reloading the list when events keep being dropped. */
 const RELOAD_INTERVAL_MS = 3_000;
@@ -352,7 +351,7 @@ async function withIdleTimeout(reading) {
  * @param {number} ms
  * @param {AbortSignal} signal
  */
-export async function pause(ms, signal) {
+async function pause(ms, signal) {
   const { promise, resolve } = Promise.withResolvers();
   const timer = setTimeout(resolve, ms);
   signal.addEventListener("abort", resolve, { once: true });

@@ -143,7 +143,7 @@ export class NamePanel {
       holders.push(
         element(
           "p",
-          { class: "note" },
+          {},
           "Held outside this server in ",
           element("b", {}, external),
           " by another process.",

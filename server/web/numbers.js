@@ -88,7 +88,7 @@ class NumberRow {
  *
  * @param {readonly number[]} values
  */
-export function curve(values) {
+function curve(values) {
   if (values.length < 2) return "";
   const max = Math.max(1, ...values);
   const points = values.map((value, index) => {
