@@ -11,7 +11,7 @@ import type { Party } from "../protocol/messages.ts";
 import { NamePattern } from "../protocol/pattern.js";
 import { clientText } from "../protocol/text.ts";
 import { EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
-import { age, printMessage, printResult, process, table, type TableOptions } from "./output.ts";
+import { age, keyOf, printMessage, printResult, process, table, type TableOptions } from "./output.ts";
 import { readReason, readSlot } from "./requests.ts";
 import { withClient } from "./session.ts";
 
@@ -90,12 +90,12 @@ async function breakAll(
 ): Promise<NamedParty[]> {
   // One break can end several holders: readers share a token, and a lock can have several names or slots.
   const brokenIds = new Set<string>();
-  const isBroken = (holder: Party) => brokenIds.has(idOf(holder));
+  const isBroken = (holder: Party) => brokenIds.has(keyOf(holder));
   const errors: unknown[] = [];
   const breakOne = async ({ name, token, slot }: NamedParty) => {
     try {
       for (const party of await client.break(name, { token: token!, slot, reason })) {
-        brokenIds.add(idOf(party));
+        brokenIds.add(keyOf(party));
       }
     } catch (error) {
       if (!(error instanceof LockError && ["NOT_HELD", "STALE_TOKEN"].includes(error.code))) {
@@ -111,10 +111,6 @@ async function breakAll(
   if (errors.length > 0) throw errors[0];
   for (const holder of holders) if (!isBroken(holder)) printMessage(`Already gone: ${lockText(holder)}.`);
   return broken;
-}
-
-function idOf({ session, request }: Party): string {
-  return `${session} ${request}`;
 }
 
 function countText(count: number): string {

@@ -303,8 +303,8 @@ export function explanationText(names: readonly ExplainedName[], nowMs: number):
   }).join("\n");
 }
 
-/** A space is a safe separator because session ids never contain one. */
-function keyOf({ session, request }: PartyRef): string {
+/** Identifies a request. A space is a safe separator because session ids never contain one. */
+export function keyOf({ session, request }: PartyRef): string {
   return `${session} ${request}`;
 }
 
