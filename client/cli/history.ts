@@ -68,7 +68,9 @@ export async function history(args: ParsedArgs): Promise<void> {
 
 /** Counts holds, waits, failures and losses over time. Quiet intervals are left out. */
 async function overview(args: ParsedArgs): Promise<void> {
-  const unused = ["token", "client", "notable", "at"].find((option) => args.has(option));
+  const unused = args.has("notable")
+    ? "notable"
+    : ["token", "client", "at"].find((option) => args.text(option) !== undefined);
   if (unused) throw new UsageError(`Cannot combine --overview with --${unused}.`);
   const [[name], limit] = [args.operands, args.integer("limit", LIST_NAMES_MAX) ?? HISTORY_LIMIT];
   await withClient(args, async (client) => {

@@ -12,6 +12,7 @@ import type { ConnectedClient } from "../typescript/client.ts";
 import { type ClientConfig, defaultConfigPaths, parseClientConfig } from "../typescript/client_config.ts";
 import { type ConnectOptions, connectWith } from "../typescript/connect.ts";
 import { LockError } from "../typescript/errors.ts";
+import { ACCESS_KEY_BYTES_MAX } from "../protocol/limits.ts";
 import { textFault } from "../protocol/text.ts";
 import { type ParsedArgs, UsageError } from "./command.ts";
 import { printMessage, process } from "./output.ts";
@@ -125,9 +126,6 @@ type Variable =
   | "DISTRILOCK_SERVER"
   | "DISTRILOCK_ACCESS_KEY_FILE"
   | "DISTRILOCK_CA_FILE";
-
-/** Matches a common size limit for HTTP headers. */
-const ACCESS_KEY_BYTES_MAX = 4_096;
 
 /** The daemons, and how to connect to them. */
 export interface Servers {

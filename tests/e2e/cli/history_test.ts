@@ -157,6 +157,10 @@ Deno.test("[P-134] a lease that is released just before a crash is never shown b
   match(errors, /Incomplete from .* crashed or was replaced/);
   match((await runCommand(second.url, ["who", "deploy"])).output, /KIND .* LAST USED\ndeploy +lease +held/);
   match((await runCommand(second.url, ["history", "--overview"])).output, /HOLDS +WAITS +FAILURES +LOSSES\n/);
+  for (const filter of ["--client=successor", "--token=1", "--at=1ms", "--notable"]) {
+    const { errors } = await runCommand(second.url, ["history", "--overview", filter]);
+    match(errors, new RegExp(`Cannot combine --overview with ${filter.split("=")[0]}\\.`));
+  }
   match((await runCommand(second.url, ["sessions"])).output, / lease +\d/);
 
   equal((await runCommand(second.url, ["lock", "slow", "--max-hold=2s", "--", "sleep", "10"])).code, 76);

@@ -204,7 +204,9 @@ testWithFixture(
     equal((await runCommand(servers, ["who", "job", "--server", "distrilock://127.0.0.1:1"])).code, 69);
     const empty = `${directory}/empty`;
     Deno.writeTextFileSync(empty, "\n");
-    for (const path of [`${directory}/none`, empty]) {
+    const tooLong = `${directory}/long`;
+    Deno.writeTextFileSync(tooLong, "k".repeat(513));
+    for (const path of [`${directory}/none`, empty, tooLong]) {
       const { code, errors } = await runCommand(daemon.url, ["ls", "--access-key-file", path]);
       equal(code, 64);
       match(
