@@ -213,18 +213,20 @@ function rank(
 }
 
 function addUp(results: readonly QueryResult[]): HistoryOverview["buckets"] {
-  const buckets = results.flatMap(({ buckets = [] }) => buckets);
-  return [...Map.groupBy(buckets, ({ from }) => from)].map(([from, parts]) => {
+  const totals = new Map<number, HistoryOverview["buckets"][number]>();
+  for (const bucket of results.flatMap(({ buckets = [] }) => buckets)) {
+    const { from } = bucket;
     const sum = (field: "holds" | "waits" | "failures" | "losses") =>
-      parts.reduce((sum, part) => sum + part[field], 0);
-    return {
+      (totals.get(from)?.[field] ?? 0) + bucket[field];
+    totals.set(from, {
       from,
       holds: sum("holds"),
       waits: sum("waits"),
       failures: sum("failures"),
       losses: sum("losses"),
-    };
-  });
+    });
+  }
+  return [...totals.values()];
 }
 
 function distinct<T>(values: readonly T[]): T[] {

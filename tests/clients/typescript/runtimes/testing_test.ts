@@ -78,7 +78,7 @@ Deno.test("the test server's modules use only built-ins that Node 20 has", async
     "node",
     `${packages}/typescript7/bin/tsc`,
     ...["--strict", "--noEmit", "--skipLibCheck", "--allowImportingTsExtensions", "--module", "preserve"],
-    "--exactOptionalPropertyTypes",
+    ...["--exactOptionalPropertyTypes", "--allowJs"],
     ...["--lib", "es2023,es2024.string,dom", "--typeRoots", `${packages}/@types`, "--types", "node"],
     `${ROOT}server/testing/memory_daemon.ts`,
     "croner.d.ts",
