@@ -422,8 +422,6 @@ export class Failover implements SessionEvents {
   /** If `entry` is the current session, searches for a new one, starting with the next server. */
   #failOver(entry: LiveSession): void {
     if (!this.#isCurrent(entry)) return;
-    // A server that has forgotten the session may well accept a new one.
-    this.#failure = undefined;
     const { servers } = this.#options;
     this.#next = (servers.indexOf(entry.address) + 1) % servers.length;
     this.#run(this.#reconnect());
@@ -437,6 +435,8 @@ export class Failover implements SessionEvents {
   #startSearch(signal: AbortSignal): AbortController {
     const { name } = this.#state;
     assert(name === "idle" || name === "connected", "the client is idle or connected");
+    // The last failure is out of date: a server may have started since, or may accept a new session.
+    this.#failure = undefined;
     this.#state = { name: "searching", search: childController(signal) };
     return this.#state.search;
   }

@@ -4,6 +4,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { ConnectionError, createClient } from "../../../client/mod.ts";
 import { scrape, startDaemon, startDaemonProcess, temporaryDirectory } from "../../support/daemon/daemon.ts";
 import { within } from "../../support/eventually.ts";
+import { freePorts } from "../../support/ports.ts";
 import { startProgram } from "../../support/program.ts";
 
 Deno.test("createClient opens no session until it is used, and then only one", async () => {
@@ -19,6 +20,17 @@ Deno.test("createClient opens no session until it is used, and then only one", a
 Deno.test("createClient rejects invalid arguments at once", () => {
   throws(() => createClient("redis://localhost"), TypeError);
   throws(() => createClient({ grace: "soon" as "1s" }), RangeError);
+});
+
+Deno.test("concurrent tries succeed once a server that was down at the first use is up", async () => {
+  const [port] = freePorts(1);
+  await using client = createClient(`distrilock://127.0.0.1:${port}`);
+  await rejects(client.tryAcquire("a"), ConnectionError);
+  // The client stops searching after one backoff of at most 100 ms, because no request is waiting.
+  await sleep(200);
+  await using _daemon = await startDaemon({ flags: [`--address=127.0.0.1:${port}`] });
+  const locks = await Promise.all([client.tryAcquire("a"), client.tryAcquire("b")]);
+  deepEqual(locks.map((lock) => lock?.name), ["a", "b"]);
 });
 
 Deno.test("calls fail as unavailable while the server is down, and the client recovers by itself", async () => {
