@@ -1,5 +1,6 @@
 // Runs the Next.js recipe with `next build`, `next start` and `next dev`.
 import { deepEqual, equal, ok } from "node:assert/strict";
+import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "../../../../client/mod.ts";
 import { startDaemon } from "../../../support/daemon/daemon.ts";
 import { eventually } from "../../../support/eventually.ts";
@@ -40,6 +41,8 @@ Deno.test("a Next.js application builds and starts without a lock server", async
   await server.printed(/Ready in/);
   equal(await post(port, "/rebill"), "500 ");
   await server.printed(/Cannot connect to distrilock/);
+  // Requests with `wait: 0` fail at once during the client's backoff, which lasts up to 100 ms.
+  await sleep(200);
 
   await using daemon = await startDaemon({ flags: ["--address", `127.0.0.1:${lockPort}`] });
   await using observer = await connect(daemon.url);

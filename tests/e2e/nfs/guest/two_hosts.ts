@@ -133,6 +133,8 @@ export class Workload implements AsyncDisposable {
   /** Asserts that no lock was lost or granted twice, and prints the longest pause in grants. */
   async check(fault: string): Promise<void> {
     await this.progress();
+    // A try fails at once while its client is still reconnecting, whereas a query waits for the session.
+    await this.#rival.who("contended");
     for (const lock of this.#held) {
       ok(!lock.signal.aborted, `${lock.name} was lost: ${lock.signal.reason}`);
       equal(await lock.verify(), true, lock.name);
