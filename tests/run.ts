@@ -72,7 +72,10 @@ if (files.length === 0) {
   console.error(`None of these tests depends on --store=${store}.`);
   Deno.exit(1);
 }
-const [isolated, merged] = [files.filter(isEndToEnd), files.filter((file) => !isEndToEnd(file))];
+/** These tests wait for real timeouts, so they start first, while the other tests keep the CPUs busy. */
+const isSlow = (file: string) => file.startsWith("tests/unit/server/cluster/");
+const isolated = files.filter(isEndToEnd);
+const merged = [...files.filter(isSlow), ...files.filter((file) => !isEndToEnd(file) && !isSlow(file))];
 
 /** Tests wait for sockets and subprocesses, so there are more jobs than CPUs. */
 function extraJobs(): number {

@@ -1,7 +1,6 @@
 // The default timeout, closing with work that does not stop, and requests during an outage, on a manual
 // clock.
 import { deepEqual, equal, fail, match, ok, rejects } from "node:assert/strict";
-import { once } from "node:events";
 import process from "node:process";
 import { GRACE_MS_DEFAULT } from "../../../client/typescript/connect.ts";
 import { acceptReconnect, grantedLock, openClient, type Opened, settle, stateOf } from "./scripted_server.ts";
@@ -61,7 +60,11 @@ Deno.test("closing leaves the lock of work that does not stop to expire, and war
   const { client, clock, server } = opened;
   const idle = await grantedLock(opened, "idle");
   await using _busy = await grantedLock(opened, "busy");
-  const warned = once(process, "warning");
+  const warnings: string[] = [];
+  const { emitWarning } = process;
+  using restore = new DisposableStack();
+  restore.defer(() => process.emitWarning = emitWarning);
+  process.emitWarning = (warning) => void warnings.push(String(warning));
 
   const closing = client.close();
   await clock.advance(9_999);
@@ -72,7 +75,7 @@ Deno.test("closing leaves the lock of work that does not stop to expire, and war
   ok(server.isClosed);
   equal(server.take("cancel").request, idle.id);
   deepEqual(server.received, []);
-  match((await warned)[0].message, /"busy" was in use/);
+  match(warnings.join(), /"busy" was in use/);
 });
 
 Deno.test("a body does not start if the client is closed just after the grant", async () => {
