@@ -89,7 +89,19 @@ export class Cluster implements Deployment {
   }
 
   isHalfOpen(process: Process): boolean {
-    return this.network.isHalfOpen(process);
+    return this.network.isHalfOpen(process) || (this.isLocal && this.#isBehindFrozenStandby(process));
+  }
+
+  /**
+   * Whether a failover has ended the forwarded connection of `process`, and its standby is frozen and cannot
+   * close the client's side. On NFS and etcd, `validFor` covers this case.
+   */
+  #isBehindFrozenStandby(process: Process): boolean {
+    const { term, world, network } = this;
+    return network.connections.values().some(({ client, server, openedAtMs }) =>
+      client === process && server.pausedUntilMs >= world.nowMs && term !== undefined &&
+      server !== term.process && openedAtMs < term.sinceMs
+    );
   }
 
   get hasDiskFailed(): boolean {

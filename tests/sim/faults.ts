@@ -83,11 +83,11 @@ export const FAULTS: readonly Fault[] = [
     name: "daemon pause",
     weight: 2,
     isSurvivable: true,
-    inject: ({ server, untilMs }) => server.process.pausedUntilMs = untilMs,
+    inject: ({ server, untilMs }) => server.process.pause(untilMs),
   },
   { name: "daemon partition", inject: ({ server, untilMs }) => server.host.offlineUntilMs = untilMs },
   { name: "client crash", inject: ({ application }) => application.process.kill() },
-  { name: "client pause", inject: ({ application, untilMs }) => application.process.pausedUntilMs = untilMs },
+  { name: "client pause", inject: ({ application, untilMs }) => application.process.pause(untilMs) },
   {
     name: "client partition",
     inject: ({ application, untilMs }) => application.process.host.offlineUntilMs = untilMs,
@@ -167,7 +167,7 @@ export const FAULTS: readonly Fault[] = [
   {
     name: "etcd outage",
     stores: ["etcd"],
-    inject: ({ cluster, untilMs }) => cluster.etcd.process.pausedUntilMs = untilMs,
+    inject: ({ cluster, untilMs }) => cluster.etcd.process.pause(untilMs),
   },
   {
     name: "etcd compaction",
@@ -334,7 +334,7 @@ function damageJournal({ cluster, application: { checker }, random }: Context): 
   cluster.journal = "damaged";
   cluster.hasLostState = true;
   (cluster.active ?? servers[0]!).process.kill();
-  // The operator repairs at once. The recovery pause outlasts every grace period and TTL of the workload.
+  // The operator repairs at once. The recovery pause outlasts every grace period and lease of the workload.
   const operator = new Process(new Host(world, "ops"));
   operator.after(0, async () => {
     while (cluster.journal !== "reported") await world.sleep(500);

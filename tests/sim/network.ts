@@ -121,6 +121,7 @@ function idOf(frame: string): string | undefined {
 class Connection implements Transport {
   isClosedByServer = false;
   isClosedByClient = false;
+  readonly openedAtMs: number;
   /** The requests without a response, by id. The client's own timeouts would hide a missing response. */
   readonly unanswered = new Map<string | undefined, string>();
   #isReset = false;
@@ -136,6 +137,7 @@ class Connection implements Transport {
     readonly server: Process,
     readonly events: TransportEvents,
   ) {
+    this.openedAtMs = network.world.nowMs;
     const blockedUntilMs = () => Math.max(client.host.offlineUntilMs, server.host.offlineUntilMs);
     this.#up = new Channel(server, blockedUntilMs);
     this.#down = new Channel(client, blockedUntilMs);

@@ -9,7 +9,7 @@
 import { createHash } from "node:crypto";
 import { MODES } from "../../client/protocol/modes.ts";
 import { Checker } from "../support/model/checker.ts";
-import { FEATURES, GRACE_MS, NAMES } from "../support/model/workload.ts";
+import { FEATURES, GRACE_MS, NAMES, TTL_MS_MAX } from "../support/model/workload.ts";
 import { createApplication, type SimulatedApplication } from "./application.ts";
 import { Cluster, type StoreKind, STORES } from "./cluster.ts";
 import { ExternalProgram } from "./external_program.ts";
@@ -134,7 +134,7 @@ class Simulation {
     holder.hold("a");
     await this.#awaitTasks("[I-15] A free name is not granted", [holder]);
     await world.sleep(this.#random.below(GRACE_MS));
-    holder.process.pausedUntilMs = world.nowMs + 10 * GRACE_MS;
+    holder.process.pause(world.nowMs + 10 * GRACE_MS);
     const deadlineMs = world.nowMs + 1.02 * GRACE_MS + TIMEOUT_SLACK_MS;
     successor.probe();
     await this.#awaitTasks("[I-14] A frozen holder is not replaced", [successor]);
@@ -233,7 +233,9 @@ class Simulation {
 
   async #awaitNone(violation: string, remaining: () => readonly string[]): Promise<void> {
     const { world } = this;
-    for (const endMs = world.nowMs + RECOVERY_MS; remaining().length > 0; await world.sleep(500)) {
+    // A repair reserves the names of a lock that may be a lease for its whole TTL.
+    const limitMs = RECOVERY_MS + (this.#cluster.journal === "intact" ? 0 : TTL_MS_MAX);
+    for (const endMs = world.nowMs + limitMs; remaining().length > 0; await world.sleep(500)) {
       world.check(world.nowMs < endMs, `${violation}: ${remaining().join(", ")}`);
     }
   }

@@ -82,6 +82,11 @@ export class Process {
     if (!this.isAlive) throw new Killed();
   }
 
+  /** Freezes the process. A pause is never shortened, because events have been postponed until its end. */
+  pause(untilMs: number): void {
+    this.pausedUntilMs = Math.max(this.pausedUntilMs, untilMs);
+  }
+
   kill(): void {
     if (!this.isAlive) return;
     this.world.log(`${this.name} exits`);

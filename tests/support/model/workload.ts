@@ -14,6 +14,8 @@ import { HttpClient } from "./http_workload.ts";
 import { useLease } from "./lease_workload.ts";
 
 export const GRACE_MS = 15_000;
+/** The longest TTL that a renewal requests. */
+export const TTL_MS_MAX = 300_000;
 export const FEATURES = [
   ...["names", "any", "tree", "slots", "job", "ttl", "maxHold", "atLeast", "abort", "yield"],
   ...["convert", "value", "nest", "inspect", "revoke", "http"],
