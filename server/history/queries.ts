@@ -248,6 +248,8 @@ function isPart(entry: RecordedEntry): boolean {
 function joinParts(found: readonly RecordedEntry[], parts: readonly RecordedEntry[]): RecordedEntry[] {
   const foundTexts = new Set(found.map((entry) => JSON.stringify(entry)));
   const joined = new Set<RecordedEntry>();
+  // One wait can continue as several entries, one for each slot.
+  const continued = new Set<RecordedEntry>();
   const interrupted = new Map<string, RecordedEntry>();
   const startOf = ({ restored, requested }: RecordedEntry) => restored ?? requested;
   for (const part of distinct([...found, ...parts]).sort((a, b) => startOf(a) - startOf(b))) {
@@ -261,7 +263,8 @@ function joinParts(found: readonly RecordedEntry[], parts: readonly RecordedEntr
     if (earlier && (earlier.token ?? part.token) === part.token && earlier.mode === part.mode) {
       const { requested, granted = part.granted, behind } = earlier;
       entry = { ...part, requested, granted, behind };
-      isFound = joined.delete(earlier) || isFound;
+      isFound ||= joined.has(earlier);
+      continued.add(earlier);
     } else if (earlier) {
       // The lock was converted, or got a new attempt, after the last entry that its server could write.
       const changed = Math.max(earlier.ended!, part.requested);
@@ -270,7 +273,7 @@ function joinParts(found: readonly RecordedEntry[], parts: readonly RecordedEntr
     if (isInterrupted(entry)) interrupted.set(key, entry);
     if (isFound) joined.add(entry);
   }
-  return [...joined].sort((a, b) => a.requested - b.requested);
+  return [...joined].filter((entry) => !continued.has(entry)).sort((a, b) => a.requested - b.requested);
 }
 
 function withDurations(entry: RecordedEntry, now: number): HistoryEntry {

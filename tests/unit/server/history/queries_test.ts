@@ -11,18 +11,22 @@ const TAKEOVER = 20_000;
 const HOLD = { name: "a", mode: "EX", session: "s", request: 1, token: 1, outcome: "held" } as const;
 const GRANTED = { requested: 1_500, granted: 1_500 };
 
-/** Server "old" has written {@link HOLD} and failed. Server "new" has restored it as `restored`. */
-function afterFailover(restored: Partial<RecordedEntry>) {
+/** Server "old" has written `written` and failed. Server "new" has restored it with the given changes. */
+function afterFailover(
+  restored: Partial<RecordedEntry> | Partial<RecordedEntry>[],
+  written: RecordedEntry = { ...HOLD, ...GRANTED },
+) {
   const stack = new DisposableStack();
-  const open = (server: string, from: number, to: number, entry: RecordedEntry) => {
+  const open = (server: string, from: number, to: number, entries: RecordedEntry[]) => {
     const database = stack.adopt(new HistoryDatabase(":memory:"), (database) => database.close());
-    const records = [{ entries: [entry], importance: IMPORTANCE.notable, key: 1 }];
+    const records = [{ entries, importance: IMPORTANCE.notable, key: 1 }];
     database.write({ period: { server, from, to }, records, gaps: [] });
     return database;
   };
-  const old = open("old", 1_000, LAST_SEEN, { ...HOLD, ...GRANTED });
+  const old = open("old", 1_000, LAST_SEEN, [written]);
   old.endPeriod("crashed");
-  const own = open("new", TAKEOVER, TAKEOVER, { ...HOLD, ...GRANTED, restored: TAKEOVER, ...restored });
+  const parts = [restored].flat().map((changes) => ({ ...HOLD, ...GRANTED, restored: TAKEOVER, ...changes }));
+  const own = open("new", TAKEOVER, TAKEOVER, parts);
   const clock = { now: () => TAKEOVER, wallMs: () => TAKEOVER };
   const storage = {
     write: () => Promise.resolve(),
@@ -47,8 +51,8 @@ function afterFailover(restored: Partial<RecordedEntry>) {
   });
   const request = { id: 1, name: "*", limit: 10 };
   return Object.assign(stack, {
-    history: (notable = false) =>
-      queries.execute({ ...request, op: "history", notable }, null) as Promise<HistoryPage>,
+    history: (notable = false, until?: number) =>
+      queries.execute({ ...request, op: "history", notable, until }, null) as Promise<HistoryPage>,
     top: () => queries.execute({ ...request, op: "top" }, null) as Promise<TopPage>,
   });
 }
@@ -60,6 +64,15 @@ Deno.test("[P-134] [P-135] a restored lock is one entry and one grant, and the g
   deepEqual(entries.map(({ granted, outcome }) => [granted, outcome]), [[1_500, "held"]]);
   deepEqual(gaps.map(({ from, to }) => [from, to]), [[LAST_SEEN, TAKEOVER]]);
   deepEqual((await servers.top()).names.map(({ grants }) => grants), [1]);
+});
+
+Deno.test("[P-134] a range before the takeover shows every slot of a request that was still waiting", async () => {
+  const { token: _token, ...waiting } = { ...HOLD, requested: 1_500, outcome: "waiting" } as const;
+  const granted = { requested: 19_000, granted: TAKEOVER };
+  using servers = afterFailover([0, 1].map((slot) => ({ ...granted, slot, token: 1 + slot })), waiting);
+  const { entries } = await servers.history(false, LAST_SEEN);
+
+  deepEqual(entries.map(({ slot, requested }) => [slot, requested]), [[0, 1_500], [1, 1_500]]);
 });
 
 Deno.test("[P-131] a restored hold is notable only if it is long", async () => {
