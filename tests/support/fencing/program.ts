@@ -34,10 +34,11 @@ export interface ServerProcess extends AsyncDisposable {
 export async function startServer(
   program: string,
   args: readonly string[],
-  { ready, signal, uid }: {
+  { ready, signal, uid, limitMs }: {
     readonly ready: RegExp;
     readonly signal: Deno.Signal;
     readonly uid?: number | undefined;
+    readonly limitMs?: number;
   },
 ): Promise<ServerProcess> {
   const [wrapper = "", ...before] = DIE_WITH_PARENT;
@@ -69,7 +70,7 @@ export async function startServer(
     await reading;
   };
   try {
-    await within(`${program} is ready`, isReady.promise);
+    await within(`${program} is ready`, isReady.promise, limitMs);
   } catch (error) {
     await end();
     throw error;
