@@ -435,7 +435,7 @@ export class Failover implements SessionEvents {
   #startSearch(signal: AbortSignal): AbortController {
     const { name } = this.#state;
     assert(name === "idle" || name === "connected", "the client is idle or connected");
-    // The last failure is out of date: a server may have started since, or may accept a new session.
+    // Clear the last error, or requests with `wait: 0` would fail with it before any server is tried.
     this.#failure = undefined;
     this.#state = { name: "searching", search: childController(signal) };
     return this.#state.search;

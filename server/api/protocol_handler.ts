@@ -63,7 +63,7 @@ export interface Channel {
    */
   readonly isLocal?: boolean | undefined;
   /**
-   * Whether frames are held back until the journal has confirmed them, as they are except in the test server.
+   * Whether frames are held back until the journal has confirmed them. Only the test server sends at once.
    */
   readonly isGated?: boolean;
   /** The approximate size of the buffered output, excluding a write in progress. */
