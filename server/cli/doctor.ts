@@ -18,12 +18,11 @@ import { configOptions } from "../config/options.ts";
 import { checkAccess, checkMembers } from "../observe/checks/etcd.ts";
 import { checkDirectory, type SecondProcessResult } from "../observe/checks/directory.ts";
 import { type Finding, formatReport, worstOf } from "../observe/checks/finding.ts";
-import { checkContents, checkLocalDirectory } from "../observe/checks/local.ts";
+import { checkContents } from "../observe/checks/local.ts";
 import { EtcdFault } from "../store/etcd/calls.ts";
 import { Keys } from "../store/etcd/keys.ts";
 import { isEtcdDamaged } from "../store/etcd/repair.ts";
 import { SharingError } from "../store/directory/errors.ts";
-import { detectNfs } from "../store/directory/nfs/mount.ts";
 import { isDirectoryDamaged } from "./repair.ts";
 
 /**
@@ -91,9 +90,7 @@ function examine({ directory, limits, noLockFiles, libc: path }: Config): readon
     const wallMs = SYSTEM_CLOCK.wallMs();
     const hasLockFiles = libc !== undefined && !noLockFiles;
     const rival = (path: string) => runLockProbe(path, libc!.path);
-    const findings = libc && (hasLockFiles || detectNfs(libc, directory))
-      ? checkDirectory({ calls: libc, directory, limits, wallMs, rival })
-      : checkLocalDirectory(directory, wallMs);
+    const findings = checkDirectory({ calls: libc, directory, hasLockFiles, limits, wallMs, rival });
     if (worstOf(findings) !== "fail") findings.push(...checkContents(directory, libc, hasLockFiles, wallMs));
     const text = `${directory} does not exist yet; the server will create it`;
     return created.length > 0 ? [{ check: "directory", verdict: "ok", text }, ...findings] : findings;

@@ -47,16 +47,16 @@ export class Directory implements AsyncDisposable {
     const { directory, force, limits } = config;
     const failure = makeDirectories(directory, libc);
     const nfs = this.#nfs = libc && detectNfs(libc, directory);
-    this.hasLockFiles = libc !== undefined && !config.noLockFiles;
-    if (libc && (this.hasLockFiles || nfs)) {
-      checkDirectoryAtStartup({ calls: libc, directory, limits, wallMs: clock.wallMs(), log, force });
-    }
-    // The checks give better advice than this error.
-    if (failure) throw failure;
+    const hasLockFiles = this.hasLockFiles = libc !== undefined && !config.noLockFiles;
+    // This comes before the checks, because --force must not override it.
     if (!libc && isOnNfs(directory, libc)) {
       throw new SharingError(`Cannot use ${directory}: ${NFS_NEEDS_FFI}.`);
     }
-    checkSettings(directory, { election: nfs ? "nfs" : "local", lockFiles: this.hasLockFiles });
+    const wallMs = clock.wallMs();
+    checkDirectoryAtStartup({ calls: libc, directory, hasLockFiles, limits, wallMs, log, force });
+    // The checks give better advice than this error.
+    if (failure) throw failure;
+    checkSettings(directory, { election: nfs ? "nfs" : "local", lockFiles: hasLockFiles });
     if (nfs) libc!.makeDirectory(pathOf(directory, "terms"));
     this.path = Deno.realPathSync(directory);
     this.#libc = libc;

@@ -8,6 +8,7 @@
  *
  * @module
  */
+import { statfsSync } from "node:fs";
 import { ERRNO, type ErrnoClass, errnoClass, errnoName, lockRefused } from "../../../ffi/errno.ts";
 import {
   emptyStatus,
@@ -28,8 +29,9 @@ import {
 import type { Log } from "../../runtime/log.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
 import { CLOCK_START_MS } from "../../store/token_floor.ts";
+import { writeAt } from "../../store/directory/local/files.ts";
 import { PRIVATE_DIRECTORY } from "../../store/directory/local/owner.ts";
-import { type Mount, mountOf, nfsFacts } from "../../store/directory/nfs/mount.ts";
+import { isOnNfs, type Mount, mountOf, NFS_NEEDS_FFI, nfsFacts } from "../../store/directory/nfs/mount.ts";
 import { type Finding, findings, formatFinding } from "./finding.ts";
 import { assessNfs, type NfsProbeCalls, probeNfs } from "./nfs.ts";
 
@@ -42,8 +44,11 @@ export type CheckCalls =
 
 /** Options of {@link checkDirectory}. */
 export interface CheckOptions {
-  readonly calls: CheckCalls;
+  /** Undefined without FFI. */
+  readonly calls: CheckCalls | undefined;
   readonly directory: string;
+  /** Default: true. Only lock files need `fcntl` locks, but every daemon needs a supported file system. */
+  readonly hasLockFiles?: boolean;
   readonly limits: Pick<Limits, "connectionsMax">;
   /** The current time in Unix milliseconds. */
   readonly wallMs: number;
@@ -98,14 +103,15 @@ export function checkDirectoryAtStartup(
 
 /** Checks a directory and returns the findings in report order. Leaves no files behind. */
 export function checkDirectory(options: CheckOptions): Finding[] {
-  const { calls, directory, limits, wallMs, rival } = options;
+  const { calls, directory, hasLockFiles = true, limits, wallMs, rival } = options;
+  const trialPath = `${directory}/${PRIVATE_DIRECTORY}-trial-${crypto.randomUUID()}`;
+  if (!calls) return checkWithoutFfi(directory, trialPath, wallMs);
   // The trailing dot makes the kernel follow a symlink to the directory, as it does for any path inside it.
   const fd = calls.openForReading(`${directory}/.`);
   if (fd < 0) return [cannotOpen(directory, -fd)];
   try {
     const link = findLink(directory);
     if (link) return [link];
-    const trialPath = `${directory}/${PRIVATE_DIRECTORY}-trial-${crypto.randomUUID()}`;
     const facts = nfsFacts(calls, fd);
     // Check NFS before taking any lock. If the server confuses this host with another, every call can destroy
     // the other host's locks.
@@ -121,7 +127,15 @@ export function checkDirectory(options: CheckOptions): Finding[] {
       }),
     ];
     const hasFailed = nfsFindings.some(({ verdict }) => verdict === "fail");
-    const probeFindings = hasFailed ? [] : probeDirectory(calls, trialPath, rival);
+    const probe = () => {
+      if (facts) return probeDirectory(calls, trialPath, rival);
+      if (!hasLockFiles) return probeElection(trialPath);
+      const electionFaults = probeElection(trialPath).filter(({ check, verdict }) =>
+        check === "election" && verdict === "fail"
+      );
+      return [...probeDirectory(calls, trialPath, rival), ...electionFaults];
+    };
+    const probeFindings = hasFailed ? [] : probe();
     // Skip the ownership checks for an unwritable directory. Their advice assumes the current owner, and
     // would contradict the advice to change the owner.
     const isInaccessible = probeFindings.some(({ check, verdict }) =>
@@ -144,6 +158,29 @@ export function checkDirectory(options: CheckOptions): Finding[] {
   } finally {
     calls.close(fd);
   }
+}
+
+/** The part of {@link checkDirectory} that Deno's own API allows. */
+function checkWithoutFfi(directory: string, trialPath: string, wallMs: number): Finding[] {
+  const link = findLink(directory);
+  if (link) return [link];
+  try {
+    if (isOnNfs(directory, undefined)) return [findings("directory").fail(NFS_NEEDS_FFI)];
+    // Other systems have no fixed numbers for their types of file system.
+    const fileSystem = Deno.build.os === "linux"
+      ? assessFileSystem(statfsSync(directory).type, undefined)
+      : unidentifiedFileSystem("that requires Linux");
+    return [fileSystem, ...probeElection(trialPath), assessClock(wallMs)];
+  } catch (error) {
+    return [cannotOpen(directory, errnoOf(error))];
+  }
+}
+
+/** Returns the errno of an error from Deno's API, or EIO if it has no name here. Rethrows other errors. */
+function errnoOf(error: unknown): number {
+  if (!isSystemError(error)) throw error;
+  const { code } = error as Error & { readonly code: keyof typeof ERRNO };
+  return ERRNO[code] ?? ERRNO.EIO;
 }
 
 const SLEEPER = new Int32Array(new SharedArrayBuffer(4));
@@ -196,8 +233,7 @@ function findLink(directory: string): Finding | undefined {
 function checkFileSystem(calls: CheckCalls, fd: number): Finding[] {
   const result = calls.fileSystem(fd);
   if (typeof result === "number") {
-    const text = `not checked: fstatfs failed with ${errnoName(-result)}`;
-    return [findings("file system").warn(text, "verify that the directory is on a local file system")];
+    return [unidentifiedFileSystem(`fstatfs failed with ${errnoName(-result)}`)];
   }
   const mount = mountOf(calls, fd);
   return [
@@ -205,6 +241,14 @@ function checkFileSystem(calls: CheckCalls, fd: number): Finding[] {
     assessMount(mount, result.readOnly),
     assessSpace(result.freeBytes, result.freeInodes),
   ];
+}
+
+function unidentifiedFileSystem(reason: string): Finding {
+  return findings("file system").warn(
+    `not identified: ${reason}`,
+    "verify that the directory is on a local disk, because two servers on a network, shared or FUSE " +
+      "file system may grant the same lock",
+  );
 }
 
 /** Why each class of file system is unsafe. Each text follows the file system's name in a finding. */
@@ -401,6 +445,37 @@ export function probeDirectory(calls: FileCalls, path: string, rival: SecondProc
   } finally {
     calls.close(first);
     calls.unlink(path);
+  }
+}
+
+/**
+ * Like {@link probeDirectory}, but tests the runtime's lock, which elects the active daemon of a local
+ * directory. A file system can support `fcntl` locks and not that one, or the reverse.
+ */
+function probeElection(path: string): Finding[] {
+  const { ok, fail } = findings("election");
+  using stack = new DisposableStack();
+  let verb = "create";
+  try {
+    const first = Deno.openSync(path, { write: true, createNew: true, mode: 0o600 });
+    stack.defer(() => Deno.removeSync(path));
+    stack.use(first);
+    verb = "write";
+    writeAt(first, 0, new Uint8Array(1));
+    verb = "sync";
+    first.syncDataSync();
+    verb = "lock";
+    const second = stack.use(Deno.openSync(path));
+    const isExclusive = first.tryLockSync(true) && !second.tryLockSync(false);
+    return [
+      assessWriting(undefined),
+      isExclusive
+        ? ok("a server's lock on a file excludes other servers")
+        : fail("two descriptors were granted the same lock", MOVE_ADVICE),
+    ];
+  } catch (error) {
+    if (verb === "lock") return [fail(`cannot lock: ${(error as Error).message}`, MOVE_ADVICE)];
+    return [assessWriting({ verb, errno: errnoOf(error) })];
   }
 }
 
