@@ -271,7 +271,10 @@ function termCount(disk: Disk): number {
   return latestTermOf(disk.list(pathOf("/locks", "terms")));
 }
 
-/** Makes etcd forget its latest writes under running daemons, all of which have seen some of them. */
+/**
+ * Makes etcd forget its latest writes. Either the daemons keep running, all of which have seen some of those
+ * writes, or they crash, and only a new cluster id shows the loss.
+ */
 async function rollBackEtcd(
   { cluster, application: { checker }, random, quietSinceMs }: Context,
 ): Promise<void> {
@@ -285,6 +288,10 @@ async function rollBackEtcd(
   if (!areRunning || etcd.state.isCompacted(revision) || world.latencyMsMax > 100) return;
   world.log(`etcd is rolled back to revision ${revision}`);
   etcd.state.rollBack(revision);
+  if (random.oneIn(3)) {
+    etcd.state.clusterId = `restored-${etcd.state.revision}`;
+    for (const process of processes) process.kill();
+  }
   cluster.hasLostState = true;
   checker.mayLoseValues = true;
   const jobs = intactJobs(chunksOf(etcd.state, new Keys("distrilock/")));

@@ -19,6 +19,8 @@ export type FaultReason =
   | "denied"
   /** The request is invalid, for example too large. */
   | "invalid"
+  /** The endpoints lead to another cluster than before. Every later call fails too. */
+  | "replaced"
   /** Anything else, such as overload. */
   | "failed";
 
@@ -135,6 +137,24 @@ export interface Outcome {
   readonly found: readonly (Entry | undefined)[];
   /** The revision of the transaction's writes, if it made any. */
   readonly revision: number;
+  /** The id of the cluster, in hexadecimal. A proxy may not report it. */
+  readonly clusterId: string | undefined;
+}
+
+/** Describes a failure to clients, who must not learn etcd's addresses. */
+export function describeOutage(reason: FaultReason): string {
+  switch (reason) {
+    case "no-space":
+      return "etcd's database is full.";
+    case "denied":
+      return "etcd rejects this server's credentials.";
+    case "replaced":
+      return "etcd was replaced or restored from a snapshot, and this server must be restarted.";
+    case "compacted":
+    case "invalid":
+    case "failed":
+      return "etcd is not responding.";
+  }
 }
 
 /** Returns the operation that writes a key. */

@@ -13,7 +13,7 @@ import type { Replay } from "../journal/replay.ts";
 import { requestRecovery } from "../recovery.ts";
 import type { Persistence } from "../store.ts";
 import { floorAfterLoss } from "../token_floor.ts";
-import { EtcdFault, UNREACHABLE_ADVICE } from "./calls.ts";
+import { describeOutage, EtcdFault, UNREACHABLE_ADVICE } from "./calls.ts";
 import { EtcdJournal, type EtcdJournalOptions, HEARTBEAT_MS } from "./journal.ts";
 import { type Head, isRolledBack } from "./keys.ts";
 import { type ClusterState, type StoredHead, Terms } from "./terms.ts";
@@ -91,8 +91,8 @@ export class EtcdElection implements Election {
       this.#damage = undefined;
       // An earlier takeover with an unknown outcome has succeeded.
       if (stored?.head.term === candidate.daemon.term) return stored;
-      const lost = this.#latest?.head;
-      if (lost && isRolledBack(stored?.head, lost)) {
+      const lost = this.#headBeforeLoss(state);
+      if (lost) {
         const won = await this.#takeOverAfterRollback(state, lost, candidate);
         if (won) return won;
         continue;
@@ -109,6 +109,16 @@ export class EtcdElection implements Election {
       const won = await this.#terms.takeOver(state, candidate.daemon, clock.wallMs());
       if (won) return won;
     }
+  }
+
+  /** If etcd may have lost acknowledged writes, returns the latest head that is known. */
+  #headBeforeLoss({ stored, clusterId }: ClusterState): Head | undefined {
+    const latest = this.#latest?.head;
+    if (latest && isRolledBack(stored?.head, latest)) return latest;
+    // A head from another cluster has come from a snapshot, which lacks the locks that were granted after it.
+    const writtenIn = stored?.head.clusterId;
+    const isFromSnapshot = writtenIn !== undefined && clusterId !== undefined && writtenIn !== clusterId;
+    return isFromSnapshot ? stored?.head : undefined;
   }
 
   /** Deposes any daemon that serves the older state. Even a draining daemon does, or nobody might know. */
@@ -135,7 +145,7 @@ export class EtcdElection implements Election {
     return timeoutMs + (isRestoring ? (end - first) / RESTORED_WEIGHT_PER_MS : 0);
   }
 
-  /** Logs a failed poll, and describes it to clients, who must not learn etcd's addresses. */
+  /** Logs a failed poll, and describes it to clients. */
   #report(error: EtcdFault | JournalError): string {
     if (error instanceof JournalError) {
       const finding = error.message;
@@ -145,8 +155,7 @@ export class EtcdElection implements Election {
     this.#damage = undefined;
     const advice = this.#hasReached || error.reason !== "failed" ? undefined : UNREACHABLE_ADVICE;
     this.#throttledLog.warn("etcd.call_failed", { error: error.message, advice });
-    if (error.reason === "denied") return "etcd rejects this server's credentials.";
-    return error.reason === "no-space" ? "etcd's database is full." : "etcd is not responding.";
+    return describeOutage(error.reason);
   }
 }
 

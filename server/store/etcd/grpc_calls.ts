@@ -73,7 +73,12 @@ export class GrpcCalls implements EtcdCalls {
     return this.#call(async (channel, options) => {
       const { header, succeeded, responses } = await channel.call(KV.method.txn, request, options);
       this.#identity.check(header);
-      return { succeeded, found: responses.map(foundBy), revision: Number(header?.revision ?? 0n) };
+      return {
+        succeeded,
+        found: responses.map(foundBy),
+        revision: Number(header?.revision ?? 0n),
+        clusterId: header?.clusterId ? header.clusterId.toString(16) : undefined,
+      };
     }, timeoutMs);
   }
 
@@ -373,8 +378,8 @@ class Endpoints {
 
 /**
  * Detects endpoints that lead to another etcd cluster than before. That may be a restored one, or a second
- * one that is still in use, so only an operator can decide. The election detects a rollback of the same
- * cluster.
+ * one that is still in use, so only an operator can decide, by restarting the daemon. The election then finds
+ * the previous cluster's id in the head. It also detects a rollback of the same cluster.
  */
 export class ClusterIdentity {
   readonly #onReplaced: (fault: EtcdFault) => void;
@@ -397,8 +402,8 @@ export class ClusterIdentity {
     if (header.clusterId === id) return;
     const message = "the etcd cluster was replaced or restored from a snapshot: its id changed from " +
       `${id.toString(16)} to ${header.clusterId.toString(16)}. It may lack locks that are still held. ` +
-      'Run "distrilock repair --rolled-back", and then restart the servers';
-    this.#fault = new EtcdFault(message, { ambiguous: false, reason: "failed" });
+      'Restart the servers. If the new cluster is empty, run "distrilock repair --rolled-back" first';
+    this.#fault = new EtcdFault(message, { ambiguous: false, reason: "replaced" });
     this.#onReplaced(this.#fault);
     throw this.#fault;
   }

@@ -22,7 +22,16 @@ import type { Log } from "../../runtime/log.ts";
 import type { JournalHost, TermEnd } from "../election.ts";
 import { encodeLines } from "../journal/codec.ts";
 import type { JournalRecord, JournalSink } from "../journal/records.ts";
-import { type EtcdCalls, EtcdFault, get, type Operation, type Outcome, put } from "./calls.ts";
+import {
+  describeOutage,
+  type EtcdCalls,
+  EtcdFault,
+  type FaultReason,
+  get,
+  type Operation,
+  type Outcome,
+  put,
+} from "./calls.ts";
 import type { StoredHead } from "./terms.ts";
 import { encodeChunk, encodeValue, type Head, type Keys, weightOf } from "./keys.ts";
 
@@ -37,7 +46,7 @@ const TIMEOUT_MS_MIN = 500;
 const RETRY_PAUSE_MS = 50;
 const FULL_PAUSE_MS = 200;
 
-const FULL = "etcd's database is full.";
+const FULL = describeOutage("no-space");
 
 /** Options of {@link EtcdJournal}. */
 export interface EtcdJournalOptions {
@@ -82,6 +91,8 @@ export class EtcdJournal implements JournalSink {
   #confirmedMs: number;
   #writtenMs: number;
   #timeoutMs = TIMEOUT_MS_MIN;
+  /** Why transactions fail. It is the default while one is merely slow. */
+  #failure: FaultReason = "failed";
   /** The number of transactions sent, and whether one is in flight. */
   #attempts = 0;
   #isInFlight = false;
@@ -128,7 +139,9 @@ export class EtcdJournal implements JournalSink {
   get outage(): string | undefined {
     if (this.#end && this.#end !== "unconfirmed") return "this server is no longer active.";
     if (this.#state === "full") return FULL;
-    return this.isConfirmed ? undefined : "etcd is not responding.";
+    // This failure is permanent, so clients need not wait for the last confirmation to age.
+    if (this.#failure === "replaced") return describeOutage(this.#failure);
+    return this.isConfirmed ? undefined : describeOutage(this.#failure);
   }
 
   get #end(): TermEnd | undefined {
@@ -338,6 +351,7 @@ export class EtcdJournal implements JournalSink {
     try {
       const outcome = await calls.transact(transaction, Math.min(this.#timeoutMs, leftMs));
       this.#confirmedMs = sentMs;
+      this.#failure = "failed";
       this.#host?.record?.("ok", (clock.now() - sentMs) / 1_000);
       // Follow a slow etcd's latency, and forget it gradually, because reads are faster than writes.
       this.#timeoutMs = Math.max(TIMEOUT_MS_MIN, 4 * (clock.now() - sentMs), 0.9 * this.#timeoutMs);
@@ -347,6 +361,7 @@ export class EtcdJournal implements JournalSink {
       this.#host?.record?.("failed", (clock.now() - sentMs) / 1_000);
       if (error.reason === "no-space") return "no-space";
       if (this.#end) return "failed";
+      this.#failure = error.reason;
       log.warn("etcd.call_failed", { error: error.message });
       if (clock.now() - sentMs >= this.#timeoutMs) this.#timeoutMs *= 1.25;
       else await this.#pause(RETRY_PAUSE_MS);

@@ -31,6 +31,8 @@ export const KEY_WEIGHT = 512;
 
 /** The state of the journal. No two writes produce the same head. */
 export interface Head extends Format {
+  /** The id of the etcd cluster in which the term was won. A snapshot carries it into another cluster. */
+  readonly clusterId?: string | undefined;
   /** A random id for the time that one daemon is active. */
   readonly term: string;
   /** Rises with every write. */

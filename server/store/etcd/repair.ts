@@ -86,7 +86,7 @@ class Repair {
   /** Resolves to the new floor. Also replaces a damaged one. */
   async raiseFloor(token: number): Promise<number> {
     const key = this.#keys.floor;
-    const bytes = await this.#read(key);
+    const { bytes } = await this.#read(key);
     const floor = { token: Math.max(token, (bytes && decodeValue<{ token: number }>(bytes)?.token) ?? 0) };
     await this.#calls.transact({ when: [], then: [put(key, encodeValue(floor))], otherwise: [] });
     return floor.token;
@@ -118,11 +118,12 @@ class Repair {
     const active = repairingDaemon();
     // This may take several attempts, because a daemon that has found the damage keeps writing heartbeats.
     for (;;) {
-      const bytes = await this.#read(this.#keys.head);
+      const { bytes, clusterId } = await this.#read(this.#keys.head);
       const head = (bytes && decodeValue<Head>(bytes)) ?? await this.#reconstructHead();
       const [token, wallMs] = [Math.max(head.token, floor), this.#clock.wallMs()];
       const tokenFloor = floorAfterLoss(token, wallMs, wallMs);
-      const basis = { stored: { head, bytes }, tokenFloor, loss: { cause, sequence: head.sequence } };
+      const loss = { cause, sequence: head.sequence };
+      const basis = { stored: { head, bytes }, tokenFloor, clusterId, loss };
       const won = await this.#terms.takeOver(basis, active, wallMs);
       if (won) return { won, token };
     }
@@ -149,9 +150,9 @@ class Repair {
     };
   }
 
-  async #read(key: string): Promise<Uint8Array | undefined> {
-    const { found: [entry] } = await this.#calls.transact({ when: [], then: [get(key)], otherwise: [] });
-    return entry?.value;
+  async #read(key: string): Promise<{ bytes: Uint8Array | undefined; clusterId: string | undefined }> {
+    const { found, clusterId } = await this.#calls.transact({ when: [], then: [get(key)], otherwise: [] });
+    return { bytes: found[0]?.value, clusterId };
   }
 
   /** Reads the committed chunks or, without a head, all of them. */

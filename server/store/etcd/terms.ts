@@ -48,6 +48,8 @@ export interface ClusterState {
   readonly active: ActiveDaemon | undefined;
   readonly tokenFloor: number;
   readonly revision: number;
+  /** See `Outcome`. */
+  readonly clusterId: string | undefined;
 }
 
 /** What a takeover starts from. */
@@ -55,6 +57,8 @@ export interface TakeoverBasis {
   /** A repair may have reconstructed the head, and then passes the damaged bytes. */
   readonly stored: { readonly head: Head; readonly bytes: Uint8Array | undefined } | undefined;
   readonly tokenFloor: number;
+  /** The cluster in which `stored` was read. */
+  readonly clusterId: string | undefined;
   /** Set if acknowledged writes are missing. `sequence` is the highest that is known to have been written. */
   readonly loss?: { readonly cause: RecoveryCause; readonly sequence: number } | undefined;
 }
@@ -76,7 +80,7 @@ export class Terms {
   async read(timeoutMs?: number): Promise<ClusterState> {
     const keys = this.#keys;
     const then = [get(keys.head), get(keys.active), get(keys.floor)];
-    const { found: [head, active, floor], revision } = await this.#calls.transact(
+    const { found: [head, active, floor], revision, clusterId } = await this.#calls.transact(
       { when: [], then, otherwise: [] },
       timeoutMs,
     );
@@ -88,6 +92,7 @@ export class Terms {
       active: active && this.#decode<ActiveDaemon>(active),
       tokenFloor: floor ? this.#decode<{ token: number }>(floor).token : 0,
       revision,
+      clusterId,
     };
   }
 
@@ -102,7 +107,7 @@ export class Terms {
    * unknown, the next {@link read} shows it.
    */
   async takeOver(
-    { stored, tokenFloor, loss }: TakeoverBasis,
+    { stored, tokenFloor, clusterId, loss }: TakeoverBasis,
     active: ActiveDaemon,
     wallMs: number,
   ): Promise<StoredHead | undefined> {
@@ -114,6 +119,7 @@ export class Terms {
     const firstSequence = loss ? Math.max(sequence, loss.sequence) + LOSS_SEQUENCE_STEP : sequence + 1;
     const head: Head = {
       ...FORMAT,
+      clusterId: clusterId ?? stored?.head.clusterId,
       term: active.term,
       sequence: firstSequence,
       firstSequence,

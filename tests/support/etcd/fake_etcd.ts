@@ -25,6 +25,7 @@ const REQUEST_BYTES_MAX = 1.5 * 2 ** 20;
 /** The simulated cluster. */
 export class FakeEtcd {
   revision = 1;
+  clusterId: string | undefined = "cdf818194e3a8c32";
   /** Chooses the fault for each transaction. `client` is the argument of {@link calls}. */
   faultFor: (transaction: Transaction, client: string) => TransactionFault = () => "fine";
   /** Makes the cluster unavailable. */
@@ -71,7 +72,7 @@ export class FakeEtcd {
     const operations = succeeded ? then : otherwise;
     if (operations.some((operation) => operation.do !== "get")) this.revision++;
     const found = operations.map((operation) => this.#apply(operation));
-    if (!lacksSpace) return { succeeded, found, revision: this.revision };
+    if (!lacksSpace) return { succeeded, found, revision: this.revision, clusterId: this.clusterId };
     this.space = "full";
     throw fault("space exceeded", { reason: "no-space" });
   }

@@ -3,16 +3,16 @@
  *
  * @module
  */
-import { deepEqual, equal, ok, rejects } from "node:assert/strict";
+import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { connect, LockError } from "../../../../client/mod.ts";
 import { Load } from "../../../chaos/load.ts";
 import { RealWorld } from "../../../chaos/world.ts";
-import { runCommand } from "../../../support/daemon/command.ts";
 import {
   type DaemonProcess,
   startDaemonProcess,
   temporaryDirectory,
 } from "../../../support/daemon/daemon.ts";
+import { RestPeer } from "../../../support/daemon/rest_peer.ts";
 import { EtcdCluster, NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
 import {
   callGateway,
@@ -137,8 +137,18 @@ for (const token of [undefined, "another"]) {
         const isFound = () =>
           findings(daemon).some((finding) => /cluster was replaced or restored/.test(finding));
         await eventually("the daemon logs the restore", isFound, LONG_MS);
-        equal((await runCommand("", ["repair", "--rolled-back", "--etcd", cluster.urls])).code, 0);
+        const refusal = async () => {
+          const { body } = await new RestPeer(daemon).request("POST /v1/locks", { body: { name: "held" } });
+          equal(body.code, "STORE_UNAVAILABLE");
+          match(body.detail, /etcd was replaced or restored from a snapshot/);
+        };
+        await refusal();
         await within("holders are notified", reported, LONG_MS);
+        await eventually(
+          "it steps down",
+          () => daemon.log.some(({ event }) => event === "cluster.stepped_down"),
+        );
+        await refusal();
         await daemon.restart();
       }
       await eventually(
