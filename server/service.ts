@@ -533,6 +533,8 @@ export class Service {
     if (state.name === "draining" && this.#sessions.drain.isComplete()) state.drained.resolve();
     // A change without output, such as a new wait, must be committed too.
     if (this.hasChanges) this.#opened.replication.wake();
+    // Leases are served until the pending HTTP requests have finished.
+    if (state.name === "finishing") this.#recorder?.catchUp();
     if (state.name === "finishing" || state.name === "closed" || this.#isAwaitingPoll) return;
     const dueMs = this.#timers.nextMs();
     if (dueMs >= this.#timerDueMs) return;

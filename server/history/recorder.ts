@@ -93,8 +93,8 @@ export class HistoryRecorder implements TableObserver {
   #flushedMs: number;
   /** Everything before this time has been put into a batch. */
   #completeMs: number;
-  /** Whether the storage has received everything that this daemon has done. */
-  #isComplete = false;
+  /** Whether the storage has received everything before {@link finish}. */
+  #isFinished = false;
   #heartbeatDueMs = 0;
   #pendingBatches = 0;
   #lastWrite = Promise.resolve();
@@ -182,12 +182,21 @@ export class HistoryRecorder implements TableObserver {
     return this.#lastWrite = written.finally(() => this.#pendingBatches--);
   }
 
-  /** Writes everything, because no request will follow. Otherwise the period ends like a crash. */
+  /** Writes everything, because the daemon is stopping. Otherwise the period ends like a crash. */
   finish(): void {
-    do void this.flush(); while (
-      this.isBehind && !this.#isClosed && this.#pendingBatches < PENDING_BATCHES_MAX
-    );
-    if (!this.isBehind) this.#options.whenConfirmed(() => this.#isComplete = true);
+    void this.flush();
+    this.catchUp();
+    this.#options.whenConfirmed(() => this.#isFinished = true);
+  }
+
+  /**
+   * Writes the entries that are waiting, if any. After {@link finish}, call it at the end of every batch: the
+   * daemon can stop before the next interval, and the history would then contradict a response.
+   */
+  catchUp(): void {
+    while (this.#hasEntries && !this.#isClosed && this.#pendingBatches < PENDING_BATCHES_MAX) {
+      void this.flush();
+    }
   }
 
   /** Ends the period. Idempotent. */
@@ -195,11 +204,16 @@ export class HistoryRecorder implements TableObserver {
     if (this.#isClosed) return;
     this.#isClosed = true;
     clearInterval(this.#timer);
-    this.#options.storage.endPeriod(this.#isComplete ? "stopped" : "crashed");
+    this.#options.storage.endPeriod(this.#isFinished && !this.#hasEntries ? "stopped" : "crashed");
+  }
+
+  /** Whether there are entries to write, or dropped ones to declare as a gap. */
+  get #hasEntries(): boolean {
+    return this.isBehind || this.#dropped !== undefined;
   }
 
   #hasWork(): boolean {
-    return this.isBehind || this.#dropped !== undefined || this.#options.clock.now() >= this.#heartbeatDueMs;
+    return this.#hasEntries || this.#options.clock.now() >= this.#heartbeatDueMs;
   }
 
   /** Returns a request's progress for modification, and schedules it to be written. */

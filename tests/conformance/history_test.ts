@@ -303,6 +303,8 @@ test("[P-130] a client that stops sending has gone silent, not disconnected", as
   await using peer = await connectRaw(daemon, "tcp", { hello: false });
   await peer.request({ id: 1, op: "hello", version: 1, grace: 1_000 });
   await peer.request({ id: 2, op: "acquire", name: "frozen" });
+  // Entries of the same millisecond have no defined order.
+  await pause(2);
   await using withoutGrace = await connectRaw(daemon, "tcp");
   await withoutGrace.request({ id: 2, op: "acquire", name: "also frozen" });
   await alice.acquire(["frozen", "also frozen"]);

@@ -375,3 +375,25 @@ Deno.test("doctor --no-lock-files passes on a new directory, and reports a corru
   equal(code, 1);
   match(output, /corrupt/);
 });
+
+Deno.test("[P-130] the history has a release that a stopping daemon has confirmed", async () => {
+  await using daemon = await startDaemonProcess();
+  const rest = new RestPeer(daemon);
+  const lease = await rest.acquire({ name: "a", ttl: WEEK_MS });
+  // The daemon keeps serving HTTP while it waits for the body of this request.
+  using slow = await Deno.connect({ port: daemon.httpPort });
+  const head = "POST /v1/locks HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n";
+  await slow.write(Buffer.from(`${head}Content-Length: 12\r\nExpect: 100-continue\r\n\r\n`));
+  await slow.read(new Uint8Array(1_024));
+
+  daemon.kill("SIGTERM");
+  await eventually("the daemon stops", () => daemon.log.some(({ event }) => event === "daemon.stopping"));
+  await rest.release(lease);
+  await slow.write(Buffer.from('{"name":"b"}'));
+  await daemon.status;
+
+  await daemon.restart();
+  await using client = await connect(daemon.url);
+  const { entries, gaps } = await client.history({ name: "a" });
+  deepEqual([entries.map(({ outcome }) => outcome), gaps], [["released"], []]);
+});
