@@ -15,7 +15,7 @@ export function tokenFloorAt(wallMs: number): number {
   return Math.floor((wallMs - CLOCK_START_MS) / 1_000) * TOKENS_PER_SECOND;
 }
 
-/** Allows for clocks that disagree, and for the tokens that each restart of a daemon skips. */
+/** Allows for clocks that disagree, and for bursts of grants. */
 const MARGIN = 3_600 * TOKENS_PER_SECOND;
 
 /**
@@ -23,10 +23,11 @@ const MARGIN = 3_600 * TOKENS_PER_SECOND;
  * was `token` at `sinceMs` and has advanced no faster than {@link TOKENS_PER_SECOND} on average [P-142].
  *
  * The result is one hour ahead of the clock, unless the store was further ahead. If margins added up instead,
- * restoring an older backup after a newer one would lower the tokens.
+ * restoring an older backup after a newer one would lower the tokens. A store that was just restored can be
+ * slightly further ahead, so the second margin is no larger than that excess.
  */
 export function floorAfterLoss(token: number, sinceMs: number, wallMs: number): number {
   const clockAt = (ms: number) => Math.ceil((ms - CLOCK_START_MS) * TOKENS_PER_SECOND / 1_000);
-  const lead = token - clockAt(sinceMs);
-  return clockAt(Math.max(sinceMs, wallMs)) + (lead > MARGIN ? lead : 0) + MARGIN;
+  const excess = Math.max(0, token - clockAt(sinceMs) - MARGIN);
+  return clockAt(Math.max(sinceMs, wallMs)) + MARGIN + excess + Math.min(excess, MARGIN);
 }

@@ -54,11 +54,20 @@ function inheritOwner(path: string, groupMode: number): void {
   if (hasGroup && isForGroup) attempt(() => Deno.chmodSync(path, groupMode));
 }
 
-/** Reads up to `length` bytes. */
+/**
+ * Returns fewer than `length` bytes only at the end of the file. A single read is also short if it fails
+ * partway, and the rest of a journal would then be cut off as an incomplete line.
+ */
 export function readAt(file: Deno.FsFile, offset: number, length: number): Uint8Array {
   const bytes = new Uint8Array(length);
   file.seekSync(offset, Deno.SeekMode.Start);
-  return bytes.subarray(0, file.readSync(bytes) ?? 0);
+  let done = 0;
+  while (done < length) {
+    const count = file.readSync(bytes.subarray(done));
+    if (!count) break;
+    done += count;
+  }
+  return bytes.subarray(0, done);
 }
 
 /** Writes all of `bytes`, and returns their number. */
@@ -109,6 +118,7 @@ export class RecordFile<T extends object> implements Disposable {
   readonly #open: typeof openFile;
   #file: Deno.FsFile | undefined;
   #generation = 0;
+  #format = FORMAT.format;
   #bytes = 0;
   /** The file, if its position is known to be `#bytes`, which saves a seek per append. */
   #positioned: Deno.FsFile | undefined;
@@ -158,6 +168,19 @@ export class RecordFile<T extends object> implements Disposable {
   #readHeader(header: Header): void {
     checkFormat(header, this.#path);
     this.#generation = header.generation;
+    this.#format = header.format;
+  }
+
+  /** Whether an earlier release has written the file. It must be replaced before anything is appended. */
+  get hasEarlierFormat(): boolean {
+    return this.#format < FORMAT.format;
+  }
+
+  /** Durably replaces the file by one with these records. */
+  replace(records: readonly T[], generation?: number): void {
+    this.beginCompaction(records, generation);
+    this.finishCompaction();
+    this.sync();
   }
 
   /** Prepares a file that has been read for appends: cuts off an incomplete line, or writes the first one. */
@@ -223,6 +246,7 @@ export class RecordFile<T extends object> implements Disposable {
     this.#next = this.#file = undefined;
     Deno.renameSync(`${this.#path}.new`, this.#path);
     this.#generation = generation;
+    this.#format = FORMAT.format;
     this.#bytes = bytes;
     this.#bytesMax = Math.max(COMPACTION_BYTES_MIN, 2 * bytes);
     this.#isEntryNew = true;

@@ -4,7 +4,7 @@
  * @module
  */
 import { SharingError } from "../errors.ts";
-import { ifExists, openFile, parseJson, writeAt } from "./files.ts";
+import { ifExists, openFile, parseJson, readAt, writeAt } from "./files.ts";
 import { checkLayout, pathOf } from "./owner.ts";
 
 export interface Settings {
@@ -22,14 +22,13 @@ export function compareSettings(directory: string, own: Settings): "new" | "same
   const path = pathOf(directory, "settings");
   // Read-only, because a writer would wait for the NFS delegation of a dead host.
   using file = ifExists(() => Deno.openSync(path));
-  const bytes = new Uint8Array(file?.statSync().size ?? 0);
+  const bytes = file ? readAt(file, 0, file.statSync().size) : new Uint8Array();
   if (bytes.length === 0) {
     // Without the file, the other kind of journal would be read as an empty store.
     const other = own.election === "local" ? "nfs" : "local";
     if (!ifExists(() => Deno.statSync(pathOf(directory, other === "nfs" ? "terms" : "tokens")))) return "new";
     throw new SharingError(`Cannot use ${directory}: ${describeDifference({ election: other }, own, path)}`);
   }
-  file!.readSync(bytes);
   const [line = ""] = new TextDecoder().decode(bytes).split("\n");
   const difference = describeDifference(parseJson<Partial<Settings>>(line), own, path);
   if (difference !== undefined) throw new SharingError(`Cannot use ${directory}: ${difference}`);

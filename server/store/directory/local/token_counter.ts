@@ -3,6 +3,10 @@
  * `tokens` file. That file has two copies of the limit in separate disk blocks, so one of them survives a
  * torn write. It is kept outside the journal, so that tokens keep rising after a repair.
  *
+ * The next daemon skips the unused part of a block. With large blocks, a few restarts would move the tokens
+ * further ahead of the clock than a restore expects (`token_floor.ts`), and tokens would fall. So the first
+ * block is small, and each later one doubles, so that a daemon skips no more tokens than it has issued.
+ *
  * @module
  */
 import { Buffer } from "node:buffer";
@@ -12,10 +16,11 @@ import { DirectoryError } from "../errors.ts";
 import { decodeLines, encodeLine } from "../../journal/codec.ts";
 import { readAt, writeAt } from "./files.ts";
 
-/** How many tokens one sync allocates. */
-export const LIMIT_STEP = 2 ** 24;
+/** The clock's floor rises by this much in 4 ms, which is less than any restart takes. */
+const BLOCK_TOKENS_MIN = 2 ** 8;
+export const BLOCK_TOKENS_MAX = 2 ** 20;
 /** Far above any real token, with headroom below 2^53. */
-export const TOKEN_MAX = Number.MAX_SAFE_INTEGER - 4 * LIMIT_STEP;
+export const TOKEN_MAX = Number.MAX_SAFE_INTEGER - 64 * BLOCK_TOKENS_MAX;
 const COPY_BYTES = 4_096;
 const COPY_OFFSETS = [0, COPY_BYTES];
 
@@ -63,6 +68,7 @@ export class TokenCounter {
   #token: number;
   /** The highest token that the file on disk allows. */
   #limit = 0;
+  #blockTokens = BLOCK_TOKENS_MIN;
 
   constructor(file: Deno.FsFile, floor: number) {
     assert(Number.isSafeInteger(floor) && floor >= 0, "the token floor is a non-negative integer");
@@ -84,14 +90,19 @@ export class TokenCounter {
   /** Makes all later tokens exceed `floor`, and returns a number that no token has exceeded. */
   raise(floor: number): number {
     this.#token = Math.max(this.#token, floor);
-    if (this.#token > this.#limit) this.#allocateBlock();
+    if (this.#token > this.#limit) {
+      this.#blockTokens = BLOCK_TOKENS_MIN;
+      this.#allocateBlock();
+    }
     return this.#token;
   }
 
   #allocateBlock(): void {
     assert(this.#token >= this.#limit, "a block is allocated only when the previous one is used up");
     if (this.#token > TOKEN_MAX) throw new DirectoryError(`Fencing tokens are exhausted at ${this.#token}.`);
-    writeLimit(this.#file, this.#token + LIMIT_STEP);
-    this.#limit = this.#token + LIMIT_STEP;
+    const limit = this.#token + this.#blockTokens;
+    writeLimit(this.#file, limit);
+    this.#limit = limit;
+    this.#blockTokens = Math.min(2 * this.#blockTokens, BLOCK_TOKENS_MAX);
   }
 }

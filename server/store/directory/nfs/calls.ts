@@ -65,11 +65,20 @@ export class NfsCalls {
     return openUncached(this.#calls, path, mode);
   }
 
-  /** Returns fewer than `length` bytes only at the end of the file. */
+  /**
+   * Returns fewer than `length` bytes only at the end of the file. The kernel also returns a short count when
+   * a read fails partway, and a takeover would then drop the confirmed records behind it.
+   */
   read(fd: number, offset: number, length: number): Uint8Array | number {
     const bytes = new Uint8Array(length);
-    const count = this.#calls.read(fd, bytes, offset);
-    return count < 0 ? count : bytes.subarray(0, count);
+    let done = 0;
+    while (done < length) {
+      const count = this.#calls.read(fd, bytes.subarray(done), offset + done);
+      if (count < 0) return count;
+      if (count === 0) break;
+      done += count;
+    }
+    return bytes.subarray(0, done);
   }
 
   /** Writes all bytes, and syncs them. */

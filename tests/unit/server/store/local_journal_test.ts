@@ -4,12 +4,12 @@ import { existsSync } from "node:fs";
 import { compatible, MODES } from "../../../../client/protocol/modes.ts";
 import { isDirectoryDamaged } from "../../../../server/cli/repair.ts";
 import { readConfig } from "../../../../server/config/config.ts";
-import { openFile } from "../../../../server/store/directory/local/files.ts";
+import { openFile, RecordFile } from "../../../../server/store/directory/local/files.ts";
 import { UNSYNCED_GRACE_MS_MAX } from "../../../../server/store/directory/local/journal.ts";
 import { JobStore } from "../../../../server/jobs/records.ts";
 import { pathOf } from "../../../../server/store/directory/local/owner.ts";
 import {
-  LIMIT_STEP,
+  BLOCK_TOKENS_MAX,
   readFloor,
   TokenCounter,
   writeLimit,
@@ -422,8 +422,40 @@ Deno.test("[I-2] the token limit stays ahead of the tokens when a block runs out
   using fixture = new StoreFixture();
   using file = openFile(pathOf(fixture.directory, "tokens"));
   const tokens = new TokenCounter(file, 0);
-  for (let count = 0; count < LIMIT_STEP; count++) tokens.next();
-  ok(tokens.next() <= readFloor(file, "tokens", 0));
+  for (let count = 0; count < 4 * BLOCK_TOKENS_MAX; count++) tokens.next();
+  const skipped = readFloor(file, "tokens", 0) - tokens.next();
+  ok(skipped >= 0 && skipped < BLOCK_TOKENS_MAX, `${skipped}`);
+});
+
+Deno.test("[I-2] a crash skips hardly more tokens than were issued since the start or the last raise", () => {
+  using fixture = new StoreFixture();
+  using file = openFile(pathOf(fixture.directory, "tokens"));
+  const tokens = new TokenCounter(file, 0);
+  for (const floor of [0, 2 ** 40]) {
+    tokens.raise(floor);
+    for (let issued = 1; issued <= 100_000; issued++) {
+      const token = tokens.next();
+      const skipped = tokens.limit - token;
+      ok(skipped >= 0 && skipped <= issued + 256, `${skipped} after ${issued}`);
+    }
+    equal(readFloor(file, "tokens", 0), tokens.limit);
+  }
+});
+
+Deno.test("[I-21] a short read is not the end of a local journal", () => {
+  using fixture = new StoreFixture();
+  const path = `${fixture.directory}/records`;
+  const records = [{ key: "one" }, { key: "two" }];
+  using written = new RecordFile(path);
+  written.prepare();
+  for (const record of records) written.append([record]);
+
+  using read = new RecordFile(path, () => {
+    const file = openFile(path);
+    const readSync = file.readSync.bind(file);
+    return Object.assign(file, { readSync: (into: Uint8Array) => readSync(into.subarray(0, 7)) });
+  });
+  deepEqual([...read.read()], records);
 });
 
 Deno.test("[I-2] a torn write of the token limit leaves the previous limit", () => {

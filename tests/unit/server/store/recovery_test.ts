@@ -18,12 +18,13 @@ import { encodeLine } from "../../../../server/store/journal/codec.ts";
 import { Replay } from "../../../../server/store/journal/replay.ts";
 import { lastRecoveryOf, pauseMsFor, requestRecovery } from "../../../../server/store/recovery.ts";
 import type { RepairOptions } from "../../../../server/store/repair.ts";
+import { floorAfterLoss, tokenFloorAt, TOKENS_PER_SECOND } from "../../../../server/store/token_floor.ts";
 import { endPause } from "../../../support/daemon/backup.ts";
 import { startDaemon, startOnEtcd, temporaryDirectory } from "../../../support/daemon/daemon.ts";
 import { connectRaw } from "../../../support/daemon/raw_peer.ts";
 import { RestPeer } from "../../../support/daemon/rest_peer.ts";
 import { KEYS, TestCluster } from "../../../support/etcd/test_cluster.ts";
-import { eventually } from "../../../support/eventually.ts";
+import { eventually, pause } from "../../../support/eventually.ts";
 
 const HOUR_MS = 3_600_000;
 const HIGH_TOKEN = 2 ** 50;
@@ -461,6 +462,8 @@ async function restoreAndGrant(file: Uint8Array | undefined) {
   await using client = await connect(daemon.url);
   if (file) await client.administrator.restore(file, { upToDate: true });
   const token = await client.request("a", ({ token }) => token);
+  // The floor follows the clock, which has a resolution of one millisecond.
+  await pause(2);
   return { token, file: (await client.administrator.backup()).file };
 }
 
@@ -472,6 +475,111 @@ Deno.test("[I-2] [P-142] tokens rise when an older backup is restored after a ne
 
   ok(fromNewer.token > fromOlder.token);
   ok(fromOlderAgain.token > fromNewer.token);
+});
+
+/** A wall clock that advances only when the test says so. */
+function manualWallClock() {
+  let wallMs = Date.now();
+  const clock = { now: SYSTEM_CLOCK.now, wallMs: () => wallMs };
+  return { clock, pass: (ms: number) => wallMs += ms };
+}
+
+/**
+ * Restores a backup into a new directory, and restarts its daemon once a second. Takes a backup after the
+ * first restart, and resolves to that, and to the first and last token.
+ */
+async function restoreAndRestart(
+  { clock, pass }: ReturnType<typeof manualWallClock>,
+  { file, restarts }: { readonly file?: Uint8Array; readonly restarts: number },
+) {
+  using directory = temporaryDirectory();
+  const [tokens, files] = [new Array<number>(), new Array<Uint8Array>()];
+  for (let start = 0; start <= restarts; start++) {
+    pass(1_000);
+    await using daemon = await startDaemon({ directory: directory.path, requires: "one server", clock });
+    await using client = await connect(daemon.url);
+    if (file && start === 0) await client.administrator.restore(file, { upToDate: true });
+    tokens.push(await client.request("a", ({ token }) => token));
+    files.push((await client.administrator.backup()).file);
+  }
+  return { firstToken: tokens[0]!, lastToken: tokens.at(-1)!, file: files[1]! };
+}
+
+Deno.test("[I-2] [P-142] tokens rise when backups are restored into directories whose daemons restart", async () => {
+  const time = manualWallClock();
+  const original = await restoreAndRestart(time, { restarts: 20 });
+  const fromOlder = await restoreAndRestart(time, { file: original.file, restarts: 1 });
+  const fromNewer = await restoreAndRestart(time, { file: fromOlder.file, restarts: 1 });
+  const fromOlderAgain = await restoreAndRestart(time, { file: original.file, restarts: 1 });
+
+  ok(fromOlder.firstToken > original.lastToken);
+  ok(fromNewer.firstToken > fromOlder.lastToken);
+  ok(fromOlderAgain.firstToken > fromNewer.lastToken);
+  ok(original.lastToken < tokenFloorAt(time.clock.wallMs()), "restarts do not outrun the clock");
+});
+
+Deno.test("[I-2] [P-142] a burst of grants after a restore does not earn a second margin", () => {
+  const startMs = Date.now();
+  const original = tokenFloorAt(startMs);
+  const afterBurst = floorAfterLoss(original, startMs, startMs) + TOKENS_PER_SECOND;
+
+  const fromNewer = floorAfterLoss(afterBurst, startMs, startMs + 10_000);
+  ok(fromNewer > afterBurst + 10 * TOKENS_PER_SECOND);
+  ok(floorAfterLoss(original, startMs, startMs + 20_000) > fromNewer);
+});
+
+Deno.test("[I-2] a store that is far ahead of the clock gets the full margin after a loss", () => {
+  const wallMs = Date.now();
+  equal(floorAfterLoss(HIGH_TOKEN, wallMs, wallMs), HIGH_TOKEN + 3_600 * TOKENS_PER_SECOND);
+});
+
+/** Leaves etcd as after a restore from a snapshot that lacks the lease "lost". Resolves to that token. */
+async function restoreUnderNewId(cluster: TestCluster): Promise<number> {
+  const { rest, daemon } = await cluster.start();
+  await rest.acquire({ name: "known", ttl: HOUR_MS });
+  const { revision } = cluster.etcd;
+  const { token } = await rest.acquire({ name: "lost", ttl: 30_000 });
+  await daemon.stop();
+  cluster.etcd.rollBack(revision);
+  cluster.etcd.clusterId = "restored";
+  return token;
+}
+
+Deno.test("[I-2] [I-21] daemons that start on a snapshot in a new etcd cluster recover, once", async () => {
+  await using cluster = new TestCluster();
+  const token = await restoreUnderNewId(cluster);
+
+  const [first, second] = [await cluster.start(), await cluster.start()];
+  match((await tryLock(second.rest, "lost")).body.detail, /are paused .* after a rollback/);
+  await endPause(first.url);
+  await first.daemon.drain();
+  const lock = await eventually("a failover starts no second pause", async () => {
+    const { status, body } = await tryLock(second.rest, "lost");
+    return status === 201 && body;
+  });
+  ok(lock.token > token + 3_000 * TOKENS_PER_SECOND);
+  equal((await tryLock(second.rest, "known")).body.code, "BUSY");
+  equal(cluster.log.filter(({ event }) => event === "store.recovery").length, 1);
+});
+
+Deno.test("[I-21] a repair records the id of a new etcd cluster, so that its pause is the only one", async () => {
+  await using cluster = new TestCluster();
+  await restoreUnderNewId(cluster);
+  await repairEtcd(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, { cause: "quorum" });
+
+  match((await tryLock((await cluster.start()).rest, "lost")).body.detail, /after a forced etcd quorum/);
+});
+
+Deno.test("[I-21] a proxy that hides etcd's cluster id neither starts a recovery nor erases the id", async () => {
+  await using cluster = new TestCluster();
+  await (await cluster.start()).daemon.stop();
+  cluster.etcd.clusterId = undefined;
+  const { rest, daemon } = await cluster.start();
+  await rest.acquire({ name: "a" });
+  await daemon.stop();
+
+  cluster.etcd.clusterId = "restored";
+  match((await tryLock((await cluster.start()).rest, "b")).body.detail, /are paused/);
 });
 
 Deno.test("[I-2] tokens rise after a restore, the loss of etcd's head and a repair", async () => {

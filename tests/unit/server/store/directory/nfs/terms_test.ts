@@ -1,5 +1,7 @@
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { setImmediate } from "node:timers/promises";
+import { ERRNO } from "../../../../../../ffi/errno.ts";
+import { type DirectCalls, NfsCalls } from "../../../../../../server/store/directory/nfs/calls.ts";
 import { encodeLine } from "../../../../../../server/store/journal/codec.ts";
 import { JournalDamagedError } from "../../../../../../server/store/journal/format.ts";
 import { repairNfs } from "../../../../../../server/store/directory/nfs/repair.ts";
@@ -116,6 +118,30 @@ Deno.test("[I-21] a final batch that is cut short or has a hole is not damage", 
   const holed = await writeJournal("two".padEnd(2_000));
   punchHole(holed.segment, "two");
   deepEqual(await trimmedKeys(holed.nfs), ["old", "one"]);
+});
+
+/** Makes reads use the worker's real code, on a kernel whose reads of a segment stop at `badByte`. */
+function interruptReads(nfs: FakeNfs, badByte: number, nextResult?: number): void {
+  const readFile = nfs.read.bind(nfs);
+  const read = (fd: number, into: Uint8Array, offset: number) => {
+    const length = offset < badByte ? Math.min(into.length, badByte - offset) : into.length;
+    if (offset === badByte && nextResult !== undefined) return nextResult;
+    const bytes = readFile(fd, offset, length) as Uint8Array;
+    into.set(bytes);
+    return bytes.length;
+  };
+  const calls = new NfsCalls({ read } as unknown as DirectCalls);
+  nfs.read = (fd, offset, length) => calls.read(fd, offset, length);
+}
+
+Deno.test("[I-21] [I-22] a read that an I/O error cuts short is not the end of the journal", async () => {
+  const recovering = await writeJournal("two");
+  interruptReads(recovering.nfs, recovering.segment.bytes.length - 10);
+  deepEqual(await trimmedKeys(recovering.nfs), ["old", "one", "two"]);
+
+  const failing = await writeJournal("two");
+  interruptReads(failing.nfs, failing.segment.bytes.length - 10, -ERRNO.EIO);
+  await rejects(failing.nfs.inspect(), { code: "EIO" });
 });
 
 const DAMAGE: Readonly<Record<string, (nfs: FakeNfs, segment: { bytes: Uint8Array }) => void>> = {
