@@ -1,5 +1,5 @@
 // A locking command inside another never waits for the enclosing lock.
-import { equal, match, ok } from "node:assert/strict";
+import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { connect } from "../../../client/mod.ts";
 import { testAccessKey } from "../../support/daemon/access_keys.ts";
 import { commandArgv, runCommand, startCommand } from "../../support/daemon/command.ts";
@@ -77,4 +77,16 @@ Deno.test("explain names a cycle, but not a chain", async () => {
     await explainWith(2),
     /^Cycle: a deadlock.*\n {2}writer\S* waits for a ← reader\S*\n {2}reader\S* waits for a ← writer\S*\n$/m,
   );
+});
+
+Deno.test("[I-1] a background process does not share the minimum hold of a command that has exited", async () => {
+  await using daemon = await startDaemon();
+  const outer = await runCommand(daemon.url, ["lock", "a", "--at-least=1h", "--", "env", "-0"]);
+  const inherited = outer.output.split("\0").filter((variable) => variable.startsWith("DISTRILOCK_"));
+  const environment = Object.fromEntries(inherited.map((variable) => variable.split(/=(.*)/s)));
+
+  const inner = await runCommand(daemon.url, ["lock", "a", "--reentrant", "-n", "--", "echo", "ran"], {
+    environment,
+  });
+  deepEqual([inner.code, inner.output], [75, ""]);
 });

@@ -7,6 +7,7 @@ import { testAccessKey, writeAccessKeys } from "../../../support/daemon/access_k
 import { hasOpenssl, makeCertificates } from "../../../support/daemon/certificates.ts";
 import { scrape, temporaryDirectory } from "../../../support/daemon/daemon.ts";
 import { eventually, within } from "../../../support/eventually.ts";
+import { connectGob } from "../../../support/daemon/legacy_peer.ts";
 import { connectRaw } from "../../../support/daemon/raw_peer.ts";
 import { TestCluster } from "../../../support/etcd/test_cluster.ts";
 
@@ -185,3 +186,19 @@ Deno.test(
     equal(cluster.log.some(({ name }) => name === "plain"), false);
   },
 );
+
+Deno.test("[I-18] a draining standby does not take over", async () => {
+  await using cluster = new TestCluster();
+  const active = await cluster.start();
+  const standby = await cluster.start();
+  // A client of the original protocol stays connected through a failover, and so keeps the drain running.
+  using holder = await connectGob(standby);
+  await holder.request("acquire", "a");
+  const drained = standby.daemon.drain();
+
+  await active.daemon.stop();
+  await sleep(1_000);
+  equal(cluster.log.filter(({ event }) => event === "cluster.active").length, 1);
+  await standby.daemon.stop();
+  await drained;
+});

@@ -269,6 +269,18 @@ Deno.test("[P-120] the invocations that waited for a slow run cause one catch-up
   equal(job.start?.due, NIGHT + 3 * MINUTE);
 });
 
+Deno.test("[P-120] the caller's clock decides whether a run has outlasted the caller's period", () => {
+  // By the server's clock the run ends at second 60, which is the end of the period.
+  const attemptWith = (skewMs: number) => {
+    const job = new SimulatedJob({ schedule: "* * * * *" });
+    job.invoke(NIGHT - MINUTE, {}, "succeeded", 2 * MINUTE);
+    const serverMs = NIGHT + MINUTE + 30_000;
+    const now = serverMs + skewMs;
+    return job.attempt(serverMs, { now, waited: now - NIGHT - 10_000 });
+  };
+  deepEqual([attemptWith(-20_000), attemptWith(20_000)], [1, "missed"]);
+});
+
 Deno.test("[P-120] of the invocations that waited for the server, only the first and the current one run", () => {
   const job = new SimulatedJob({ schedule: "* * * * *" });
   job.invoke(NIGHT);
