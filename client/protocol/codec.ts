@@ -47,7 +47,7 @@ import { MODES, parseMode } from "./modes.ts";
 import { lockNameFault, lockPrefixFault, namePatternFault } from "./names.ts";
 import { type FieldSchema, OPERATIONS, type OperationSchema, PUSHES, RECORDS } from "./operations.ts";
 import { isAccessKeyText, textFault } from "./text.ts";
-import { PROTOCOL_VERSION } from "./version.ts";
+import { isSupportedVersion } from "./version.ts";
 
 /**
  * Decodes a request frame and applies defaults ([P-5], [P-8], [P-9]). Returns a fault if the request is
@@ -176,7 +176,7 @@ function readRequest(reader: Reader, fields: Draft): object {
       const { id, op, version, client, grace, resume } = fields;
       // Another protocol version may have different fields. Skip them, since the hello is rejected anyway
       // [P-10].
-      if (isVersion(version) && version !== PROTOCOL_VERSION) return { id, op, version };
+      if (isVersion(version) && !isSupportedVersion(version)) return { id, op, version };
       if (resume !== undefined && (client !== undefined || grace !== undefined)) {
         const field = client === undefined ? "grace" : "client";
         throw new FieldFault(field, "cannot be changed when resuming a session");

@@ -16,8 +16,11 @@ import { floorAfterLoss } from "../store/token_floor.ts";
 import type { ExportedValue } from "../store/values.ts";
 
 const FORMAT_PREFIX = "distrilock-backup-";
-/** Raise the number with every change to the content, including a new field. */
-const FORMAT = `${FORMAT_PREFIX}1`;
+/**
+ * Raise the number with every change to the content, including a new field. Every earlier format must stay
+ * readable.
+ */
+const FORMAT = 1;
 /** The largest backup, before and after compression. Half of what a JavaScript string can hold. */
 export const BACKUP_BYTES_MAX = 256 * 2 ** 20;
 
@@ -39,7 +42,7 @@ export interface Backup {
 /** Rejects with a Refusal if the backup would be too large to restore. */
 export async function encodeBackup(backup: Backup): Promise<Buffer> {
   const bytes = new TextEncoder().encode(
-    JSON.stringify({ format: FORMAT, version: SOFTWARE_VERSION, ...backup }),
+    JSON.stringify({ format: FORMAT_PREFIX + FORMAT, version: SOFTWARE_VERSION, ...backup }),
   );
   if (bytes.length <= BACKUP_BYTES_MAX) return await promisify(gzip)(bytes);
   const message = `Cannot back up more than ${BACKUP_BYTES_MAX} bytes. Delete unused values.`;
@@ -53,11 +56,13 @@ export async function decodeBackup(bytes: Uint8Array): Promise<Backup> {
   });
   const fields = parseObject(json.toString()) ?? {};
   const { format, version, server, created, token, pauseMs = 0, values, jobs, held, ...unknown } = fields;
-  if (!String(format).startsWith(FORMAT_PREFIX)) throw damaged(`expected the format ${FORMAT}`);
-  if (format !== FORMAT || Object.keys(unknown).length > 0) {
+  const [, number] = new RegExp(`^${FORMAT_PREFIX}(\\d+)$`).exec(String(format)) ?? [];
+  if (number === undefined) throw damaged(`expected the format ${FORMAT_PREFIX}${FORMAT}`);
+  if (Number(number) > FORMAT || Object.keys(unknown).length > 0) {
     const message =
       `Cannot restore: the backup was written by a newer version: distrilock ${version}, in format ` +
-      `${format}. This server is ${SOFTWARE_VERSION}, and reads ${FORMAT}. Nothing was changed. Upgrade it.`;
+      `${number}. This server is ${SOFTWARE_VERSION}, and reads formats up to ${FORMAT}. Nothing was ` +
+      "changed. Upgrade it.";
     throw new Refusal({ code: "UNSUPPORTED", message });
   }
   const hasHeader = typeof server === "string" && [created, token, pauseMs].every(Number.isSafeInteger);

@@ -162,8 +162,6 @@ function salvage(directory: string, status: Status | undefined, options: RepairO
   // A link needs no disk space, and keeps the content because the file is replaced by a rename.
   Deno.linkSync(path, copy);
   const generation = Math.max(file.extent[0], status?.written[0] ?? 0) + 1;
-  file.beginCompaction([...last ? [last] : [], ...state.records()], generation);
-  file.finishCompaction();
-  file.sync();
+  file.replace(replay.records(), generation);
   return `${describeRepair(path, repaired)} The previous file is kept as ${copy}.`;
 }

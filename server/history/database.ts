@@ -48,8 +48,13 @@ const IS_IN_RANGE = "(requested <= :until AND ended >= :since)";
  */
 const COUNTS_AS = { nothing: 0, grant: 1, refusal: 2 } as const;
 
-/** Raise it with every change to the tables or to what they contain. */
+/**
+ * Raise it with every change to the tables or to what they contain. Files of every earlier release must stay
+ * readable, so convert them before {@link SCHEMA} marks them with this number.
+ */
 const FORMAT = 2;
+/** The format of version 0.1.0. */
+const FIRST_FORMAT = 2;
 
 // The large indexes cover the filters, so a search reads no entry. `by_group` also covers a ranking, and has
 // the order of its groups, so that nothing is sorted.
@@ -121,7 +126,7 @@ export class HistoryDatabase {
     const { format, tables } = this.#all<{ format: number; tables: number }>(
       "SELECT user_version AS format, (SELECT count(*) FROM sqlite_schema) AS tables FROM pragma_user_version",
     )[0]!;
-    if (format === FORMAT || (format === 0 && tables === 0)) return;
+    if ((format >= FIRST_FORMAT && format <= FORMAT) || (format === 0 && tables === 0)) return;
     throw new Error(
       `it was written by ${
         format > FORMAT ? "a newer" : "an earlier"

@@ -13,12 +13,19 @@ import type { Persistence } from "./store.ts";
 /** The random bytes in a term id. */
 export const TERM_BYTES = 9;
 
-/** The version of the protocol between daemons (`server/cluster/wire.ts`). Raise it with every change. */
+/**
+ * The version of the protocol between daemons (`server/cluster/wire.ts`). Raise it with every change. In a
+ * rolling upgrade the active daemon is upgraded last, so a standby must also speak the previous version to an
+ * active daemon that has published it.
+ */
 export const LINK = { link: 1, version: SOFTWARE_VERSION };
 
-/** How standbys reach the active daemon. */
+/**
+ * How standbys reach the active daemon. Clients of `openDirectory` from every earlier release read it too, so
+ * fields may only be added.
+ */
 export interface ActiveDaemon {
-  /** See {@link LINK}. No later version may move these two fields. */
+  /** See {@link LINK}. */
   readonly link: number;
   readonly version: string;
   readonly term: string;
@@ -38,9 +45,9 @@ export interface ActiveDaemon {
   readonly tls?: { readonly certificate: string; readonly hostname: string } | undefined;
 }
 
-/** Returns why this process cannot connect to a daemon's peer port, if their versions differ. */
+/** Returns why this daemon cannot be a standby of the active one, if their versions do not allow it. */
 export function linkMismatch({ link, version }: ActiveDaemon): string | undefined {
-  if (link === LINK.link) return undefined;
+  if (link === LINK.link || link === LINK.link - 1) return undefined;
   return `the active server runs distrilock ${version} with link version ${link}, and this one ` +
     `${LINK.version} with link version ${LINK.link}. Upgrade ${
       link > LINK.link ? "this" : "the active"
@@ -129,6 +136,11 @@ export interface Term {
   readonly outage: string | undefined;
   /** Whether a daemon that has called {@link Election.announce} may still be running, even if frozen. */
   readonly isRunning?: (daemon: string) => boolean;
+  /**
+   * Shows a client on this host that its connection is open, until the result is disposed. Returns undefined
+   * on failure, after which the client has to send pings. Only a "local" term has it.
+   */
+  announceConnection?(id: string): Disposable | undefined;
   /** Reads the journal. Rejects with a JournalError, an OS error or the error of `pause`. */
   recover(options: RecoverOptions): Promise<Persistence>;
   /** Starts committing the changes of the restored table, and confirming its output. */

@@ -16,7 +16,10 @@ export interface Format {
   readonly version: string;
 }
 
-/** Raise the number with every change to what any store keeps, including a new field. */
+/**
+ * Raise the number with every change to what any store keeps, including a new field. Every earlier format
+ * must stay readable. A daemon marks the store with its own format before it writes any record.
+ */
 export const FORMAT: Format = { format: 1, version: SOFTWARE_VERSION };
 
 /** A journal that this daemon must not serve. A daemon with peers stays up, and logs `event`. */
@@ -49,7 +52,7 @@ export class NewerFormatError extends JournalError {
   constructor(evidence: string) {
     super(
       `The journal was written by a newer version: ${evidence}. This is distrilock ${SOFTWARE_VERSION}, ` +
-        `which reads format ${FORMAT.format}. The journal was left intact. Upgrade this server.`,
+        `which reads formats up to ${FORMAT.format}. The journal was left intact. Upgrade this server.`,
     );
   }
 }
@@ -69,10 +72,10 @@ export class EarlierFormatError extends Error {
   }
 }
 
-/** Throws a {@link NewerFormatError} or an {@link EarlierFormatError} unless the format is ours. */
+/** Throws a {@link NewerFormatError} or an {@link EarlierFormatError} unless the format is readable. */
 export function checkFormat({ format, version }: Partial<Format>, where: string): void {
   if (format === undefined) throw new EarlierFormatError(where);
-  if (format !== FORMAT.format) throw new NewerFormatError(`distrilock ${version}, in format ${format}`);
+  if (format > FORMAT.format) throw new NewerFormatError(`distrilock ${version}, in format ${format}`);
 }
 
 /** Returns the set of a type's fields. A field that is missing from the argument is a type error. */

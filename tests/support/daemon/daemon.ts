@@ -219,6 +219,8 @@ export interface DaemonProcessOptions extends CommonOptions {
   readonly permissions?: readonly string[];
   /** A wrapper such as `nsenter`, which must exec the daemon. */
   readonly through?: readonly string[];
+  /** The path of another release's `server/main.ts`. */
+  readonly main?: string;
 }
 
 /** One run of a daemon subprocess. Disposal kills it. */
@@ -285,7 +287,7 @@ export async function startDaemonProcess(options: DaemonProcessOptions = {}): Pr
 async function spawnDaemon(
   directory: string,
   flags: readonly string[],
-  { environment = {}, permissions = [], through = [] }: DaemonProcessOptions,
+  { environment = {}, permissions = [], through = [], main = MAIN }: DaemonProcessOptions,
 ): Promise<DaemonRun> {
   const [program = "", ...before] = [...DIE_WITH_PARENT, ...through, Deno.execPath()];
   const child = new Deno.Command(program, {
@@ -296,7 +298,7 @@ async function spawnDaemon(
       "--quiet",
       ...permissions.includes("-A") ? [] : daemonPermissions(directory),
       ...permissions,
-      flags.some(isOverride) ? MAIN_WITH_OVERRIDES : MAIN,
+      flags.some(isOverride) ? MAIN_WITH_OVERRIDES : main,
       ...storeFlags(directory, flags),
     ],
     // Deno's update check opens sockets, which would disturb tests that count them.

@@ -47,6 +47,11 @@ export class LocalReplay {
     if (isFields(record) && "atMs" in record) this.last = record as Timestamp;
     else this.state.apply(record);
   }
+
+  /** Returns the records that recreate this state. */
+  records(): LocalRecord[] {
+    return [...this.last ? [this.last] : [], ...this.state.records()];
+  }
 }
 
 /** Returns a lower bound on the time since a timestamp, or undefined if it is from another boot. */
