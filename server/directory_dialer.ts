@@ -15,10 +15,11 @@ import { TcpTransport } from "../client/typescript/transport/sockets.ts";
 import { unsupported } from "../client/typescript/transport/transport.ts";
 import { encodeJson } from "./cluster/wire.ts";
 import { mayUseUnixSocket } from "./net/socket.ts";
-import { type ActiveDaemon, linkMismatch } from "./store/election.ts";
+import type { ActiveDaemon } from "./store/election.ts";
 import { readActive } from "./store/directory/local/active.ts";
 import { makeSubdirectory, openFile } from "./store/directory/local/files.ts";
 import { checkLayout, OwnerFile, pathOf, privateDirectoryOf } from "./store/directory/local/owner.ts";
+import { PresenceProbe } from "./store/directory/local/presence.ts";
 import { latestTermOf, parseTermFile, TERM_FILE_BYTES } from "./store/directory/nfs/terms.ts";
 
 const POLL_MS = 20;
@@ -35,9 +36,13 @@ export function directoryDialer(directory: string, flags: readonly string[]): Di
   return (_address, signal) =>
     Promise.resolve(async (events) => {
       const startsAtMs = IDLE_CLOCK.now() + (hasConnected ? TAKEOVER_MS : 0);
-      const { socket, isLocal } = await connectOrStart(directory, { flags, startsAtMs, signal });
+      const { socket, localId } = await connectOrStart(directory, { flags, startsAtMs, signal });
       hasConnected = true;
-      return Object.assign(new TcpTransport(socket, events), { isLocal });
+      const transport = new TcpTransport(socket, events);
+      if (localId === undefined) return transport;
+      const probe = new PresenceProbe(directory, localId);
+      socket.once("close", () => probe[Symbol.dispose]());
+      return Object.assign(transport, { isOpenAtServer: () => probe.isPresent() });
     });
 }
 
@@ -80,20 +85,20 @@ async function readDaemon(directory: string, terms: readonly string[]): Promise<
   return parseTermFile(buffer).status?.daemon;
 }
 
+/** Resolves to a connection, and on a local directory to its id. */
 async function connectOrStart(
   directory: string,
   { flags, startsAtMs, signal }: { flags: readonly string[]; startsAtMs: number; signal: AbortSignal },
-): Promise<{ readonly socket: Socket; readonly isLocal: boolean }> {
+): Promise<{ readonly socket: Socket; readonly localId: string | undefined }> {
   // Of many clients that arrive at once, only the one that has locked this file starts a helper.
   let starter: Deno.FsFile | undefined;
   using _unlock = { [Symbol.dispose]: () => starter?.close() };
   for (let isStarter = false;; await pause(IDLE_CLOCK, POLL_MS, signal)) {
     signal.throwIfAborted();
     const { isRunning, active, isLocal } = await lookUp(directory);
-    const mismatch = isRunning && active && linkMismatch(active);
-    if (mismatch) throw unsupported(mismatch);
-    const socket = isRunning !== false && active && await connectTo(active, isLocal, signal);
-    if (socket) return { socket, isLocal };
+    const localId = isLocal ? crypto.randomUUID() : undefined;
+    const socket = isRunning !== false && active && await connectTo(active, localId, signal);
+    if (socket) return { socket, localId };
     if (isRunning || IDLE_CLOCK.now() < startsAtMs) continue;
     if (active?.hasAccessKeys) {
       // A helper would let in clients without a key, and could not resume the sessions of those that have
@@ -110,16 +115,17 @@ async function connectOrStart(
 /** Resolves to a connection for the native protocol, or to undefined if the daemon does not serve yet. */
 async function connectTo(
   { socket: path, host, port, key, tls }: ActiveDaemon,
-  isLocal: boolean,
+  localId: string | undefined,
   signal: AbortSignal,
 ): Promise<Socket | undefined> {
+  const isLocal = localId !== undefined;
   if (tls) throw unsupported("its server uses TLS. Use connect() with the address of that server.");
   const attempt = (address: NetConnectOpts) => {
     const { promise, resolve } = Promise.withResolvers<Socket | undefined>();
     const socket = connect(address).unref();
     // "close" follows every error, and the caller then looks the daemon up again.
     socket.on("error", () => {}).once("close", () => resolve(undefined)).once("data", () => resolve(socket));
-    socket.write(encodeJson({ kind: "client", key, isLocal }));
+    socket.write(encodeJson({ kind: "client", key, isLocal, id: localId }));
     const limit = isLocal ? signal : AbortSignal.any([signal, AbortSignal.timeout(REMOTE_CONNECT_MS)]);
     return promise.finally(onAbort(limit, () => socket.destroy()));
   };

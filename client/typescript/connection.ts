@@ -38,6 +38,9 @@ export const CONNECTION_LOST = "Connection lost";
 export const QUEUE_POSITION_LOST =
   "The request lost its place in the queue during an outage. It was not repeated, because it could supersede a newer one.";
 
+/** Limits the system calls that {@link Connection.confirmOpen} adds to a busy client. */
+const OPEN_CHECK_INTERVAL_MS = 10;
+
 /** Connection callbacks. They must not throw. */
 export interface ConnectionListener {
   onMessage(connection: Connection, message: ServerMessage): void;
@@ -55,6 +58,8 @@ export class Connection implements TransportEvents {
   error: ConnectionError | undefined;
   #hasReceived = true;
   #silentBeats = 0;
+  /** See {@link confirmOpen}. */
+  #openAtMs = -Infinity;
   #stopBeats = () => {};
   #resolveEnded!: () => void;
 
@@ -93,9 +98,21 @@ export class Connection implements TransportEvents {
     return this.#transport?.renewer;
   }
 
-  /** See `Transport.isLocal`. */
+  /** See `Transport.isOpenAtServer`. */
   get isLocal(): boolean {
-    return this.#transport?.isLocal === true;
+    return this.#transport?.isOpenAtServer !== undefined;
+  }
+
+  /**
+   * Returns the latest time at which the server is known to have had a local connection open, or -Infinity.
+   * That no disconnect has been reported proves nothing: a blocked thread does not read its socket, while a
+   * restarted server counts down the grace period.
+   */
+  confirmOpen(clock: Clock): number {
+    const nowMs = clock.now();
+    const isDue = nowMs >= this.#openAtMs + OPEN_CHECK_INTERVAL_MS;
+    if (isDue && this.#transport?.isOpenAtServer?.()) this.#openAtMs = nowMs;
+    return this.#openAtMs;
   }
 
   /** Sends a frame; returns false when the connection has ended. */

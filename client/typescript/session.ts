@@ -472,7 +472,7 @@ export class Session implements ConnectionListener, LockSession {
         warn: () => this.locks.forEach((lock) => lock.warn()),
         confirmedMs: () =>
           id === "session" && this.#connection?.isLocal
-            ? this.clock.now()
+            ? this.#connection.confirmOpen(this.clock)
             : this.renewer?.confirmedMs(id) ?? -Infinity,
         lose: (_reason, details) => lose(details),
       });

@@ -22,7 +22,7 @@ import type {
   Resume,
   ServerMessage,
 } from "../../client/protocol/messages.ts";
-import { PROTOCOL_VERSION, SOFTWARE_VERSION } from "../../client/protocol/version.ts";
+import { isSupportedVersion, PROTOCOL_VERSION, SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import { heldLock } from "../lock/responses.ts";
 import { assert, assertNever } from "../runtime/assert.ts";
 import type { Access } from "../auth/access.ts";
@@ -96,7 +96,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
 
   receive(frame: string): void {
     if (this.#isClosed) return;
-    // A local client sends no pings, and counts its grace period from the disconnect [P-160].
+    // A local client sends no pings, so its grace period starts at the disconnect [P-160].
     if (!this.#channel.isLocal) this.lastHeardMs = this.#now;
     const request = decodeRequest(frame);
     if ("fault" in request) this.#refuse(request.id, withVersionAdvice(request));
@@ -132,7 +132,9 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   onClose(): void {
     this.#isClosed = true;
     this.#leases?.close();
-    if (this.#endsWithConnection && this.#session) {
+    this.#channel.presence?.[Symbol.dispose]();
+    // A client that does not read is blocked rather than gone, and still relies on its locks.
+    if (this.#endsWithConnection && this.#session && !this.#channel.wasDropped) {
       this.#options.sessions.end(this.#session, { outcome: this.hasTimedOut ? "silent" : "disconnected" });
     } else this.#session?.detach(this);
     this.#session = undefined;
@@ -187,6 +189,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   }
 
   disconnect(reason?: string): void {
+    this.#channel.presence?.[Symbol.dispose]();
     this.#isClosed = true;
     this.#session = undefined;
     this.#leases?.close();
@@ -196,7 +199,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
 
   #hello(hello: Checked<"hello">): void {
     const { id, version, accessKey, resume } = hello;
-    if (version !== PROTOCOL_VERSION) {
+    if (!isSupportedVersion(version)) {
       const message = `Unsupported protocol version ${version}: this server speaks ${PROTOCOL_VERSION}. ` +
         `It is distrilock ${SOFTWARE_VERSION}. Upgrade the ${
           version > PROTOCOL_VERSION ? "server" : "client"

@@ -63,6 +63,14 @@ export interface Channel {
    */
   readonly isLocal?: boolean | undefined;
   /**
+   * The file lock that shows a local client that its connection is open. The client counts its grace period
+   * from when it last saw that lock. So dispose of it when the session leaves the connection, which can be
+   * seconds before the socket closes. Disposal is idempotent.
+   */
+  readonly presence?: Disposable | undefined;
+  /** Whether the daemon has closed the connection because the peer did not read. */
+  readonly wasDropped?: boolean;
+  /**
    * Whether frames are held back until the journal has confirmed them. Only the test server sends at once.
    */
   readonly isGated?: boolean;

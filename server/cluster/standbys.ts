@@ -37,7 +37,7 @@ const REPORTED_SILENCE_MS_MAX = 60_000;
 export interface StandbysOptions {
   /** See `ActiveDaemon.key`. */
   readonly key: string;
-  readonly term: Pick<Term, "isConfirmed" | "outage">;
+  readonly term: Pick<Term, "isConfirmed" | "outage" | "announceConnection">;
   readonly clock: Clock;
   readonly log: Log;
   /**
@@ -124,10 +124,7 @@ export class Standbys {
       if (hello.kind === "call") {
         await this.#exchange(hello.call, socket, reader);
       } else if (hello.kind === "client") {
-        if (this.#service) {
-          await writeAll(socket, ACCEPTED);
-          return await this.#service.serve("tcp", Object.assign(socket, { isLocal: hello.isLocal }));
-        }
+        if (this.#service) return await this.#serveClient(hello, socket, this.#service);
       } else {
         const link = this.#links.get(hello.link);
         if (link && this.#service) {
@@ -138,6 +135,19 @@ export class Standbys {
       if (!isDisconnect(error) && !(error instanceof SyntaxError)) log.warn("connection.failed", { error });
     }
     closeQuietly(socket);
+  }
+
+  /** Serves a client of `openDirectory`. */
+  async #serveClient(
+    { isLocal, id }: Hello & { kind: "client" },
+    socket: Socket,
+    service: Service,
+  ): Promise<void> {
+    // The id becomes part of a file name.
+    const isValid = typeof id === "string" && /^[\w-]{1,64}$/.test(id);
+    using presence = isValid ? this.#options.term.announceConnection?.(id) : undefined;
+    await writeAll(socket, ACCEPTED);
+    await service.serve("tcp", Object.assign(socket, { isLocal, presence }));
   }
 
   /** Calls a method on every standby, and resolves to the results that arrive in time. Never rejects. */

@@ -13,7 +13,8 @@
  *   connection for the request and its result, so that a large result cannot delay the link's heartbeats.
  *
  * A client of `openDirectory` connects here too. The active daemon accepts its hello with {@link ACCEPTED},
- * and the connection then carries the native protocol, unframed.
+ * and the connection then carries the native protocol, unframed. Clients work with every later release, so
+ * this exchange stays the same when the link's version is raised.
  *
  * @module
  */
@@ -34,13 +35,17 @@ export type PortKind = "tcp" | "http";
 
 /**
  * The first message of a connection. `name` and `daemon` are the standby's name and id, and `peer` is its
- * client's address.
+ * client's address. A local client chooses a random `id` for `Term.announceConnection`.
  */
 export type Hello =
   | Credentials & { readonly kind: "link"; readonly name: string; readonly daemon: string }
   | Credentials & { readonly kind: "call"; readonly call: number }
   | Credentials & { readonly kind: PortKind | "proxy"; readonly peer: string }
-  | Pick<Credentials, "key"> & { readonly kind: "client"; readonly isLocal: boolean };
+  | Pick<Credentials, "key"> & {
+    readonly kind: "client";
+    readonly isLocal: boolean;
+    readonly id?: string | undefined;
+  };
 
 interface Credentials {
   /** See `ActiveDaemon.key`. */

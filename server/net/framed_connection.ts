@@ -43,6 +43,7 @@ export abstract class FramedConnection implements Connection, Channel {
   abstract readonly handler: ProtocolHandler;
   abstract readonly transport: "tcp" | "websocket";
   readonly liveness = new Liveness(this);
+  wasDropped = false;
   /** Set by {@link read} on invalid input. It is reported after the frames that preceded it. */
   protected inputFault: (Fault & { readonly close: CloseCode }) | undefined;
   #state: "open" | "rejecting" | "closing" | "closed" = "open";
@@ -198,6 +199,7 @@ export abstract class FramedConnection implements Connection, Channel {
     if (this.#overdueBytes > SLOW_READER_FACTOR * connections.limits.outputBytesMax) {
       connections.counts.slowReaders++;
       connections.log.warn("connection.dropped", { reason: "slow reader", peer: this.peer });
+      this.wasDropped = true;
       return this.destroy();
     }
     this.#overdueBytes = this.#outboxBytes;

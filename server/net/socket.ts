@@ -14,6 +14,8 @@ export interface Socket {
   readonly forwarding?: Forwarding;
   /** See `Channel.isLocal`. */
   readonly isLocal?: boolean;
+  /** See `Channel.presence`. */
+  readonly presence?: Disposable | undefined;
   read(buffer: Uint8Array): Promise<number | null>;
   write(bytes: Uint8Array): Promise<number>;
   closeWrite(): Promise<void>;

@@ -48,6 +48,10 @@ export class TcpConnection extends FramedConnection {
     return this.#socket.isLocal;
   }
 
+  get presence(): Disposable | undefined {
+    return this.#socket.presence;
+  }
+
   protected read(): Promise<readonly string[] | undefined> {
     return this.#socket.read(this.#buffer).then(this.#decode);
   }

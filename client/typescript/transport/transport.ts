@@ -23,9 +23,10 @@ export interface Transport {
   /** The renewal worker. Defined only with `liveness: "process"`. */
   readonly renewer?: Renewer;
   /**
-   * Set by `openDirectory`. The session needs no heartbeats, and lasts as long as the transport ([P-160]).
+   * Returns true if the server is certain to have this connection open now. Set by `openDirectory` on a local
+   * directory, where a session needs no heartbeats and lasts as long as its connection ([P-160]).
    */
-  readonly isLocal?: boolean;
+  isOpenAtServer?(): boolean;
 }
 
 /** The target of a renewal: a lock id, the session, or the validity of its locks. See `session.ts`. */

@@ -1,5 +1,6 @@
 // `openDirectory` and its helper daemon, alongside regular daemons and other processes on the same directory.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { existsSync } from "node:fs";
 import { mock } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
@@ -14,6 +15,7 @@ import {
 import { encodeJson } from "../../../server/cluster/wire.ts";
 import { readActive } from "../../../server/store/directory/local/active.ts";
 import { testAccessKey, writeAccessKeys } from "../../support/daemon/access_keys.ts";
+import { commandArgv } from "../../support/daemon/command.ts";
 import { startDaemon, startDaemonProcess } from "../../support/daemon/daemon.ts";
 import { openFilesBelow } from "../../support/daemon/descriptors.ts";
 import { eventually, within } from "../../support/eventually.ts";
@@ -116,12 +118,73 @@ Deno.test("[P-160] a blocked thread keeps its locks beyond the grace period and 
   await using daemon = await startDaemonProcess({ directory: directory.path, flags: ["--heartbeat=200ms"] });
   await using locks = await openDirectory(directory.path, { grace: 1_000 });
   const lock = await locks.acquire("a");
-  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 2_500);
+  block(2_500);
   ok(lock.held);
   daemon.kill("SIGSTOP");
   await sleep(1_500);
   daemon.kill("SIGCONT");
   ok(await lock.verify());
+});
+
+/** Blocks this thread, as synchronous work does. */
+function block(ms: number): void {
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
+}
+
+/** Starts a program that waits for the lock "a", and creates the file `granted` once it has it. */
+async function startRival(directory: string): Promise<Deno.ChildProcess> {
+  const rival = startProgram(
+    directory,
+    `const locks = await openDirectory(".");
+    await locks.acquire("a");
+    Deno.writeTextFileSync("granted", "");`,
+  );
+  await using locks = await openDirectory(directory);
+  await eventually("the rival waits", async () => (await locks.who("a")).waiting.length === 1);
+  return rival;
+}
+
+for (const signal of ["SIGTERM", "SIGKILL"] as const) {
+  Deno.test(`[I-12] [P-160] a blocked program never holds a lock that has passed on after ${signal}`, async () => {
+    await using directory = helperDirectory();
+    await using daemon = await startDaemonProcess({ directory: directory.path });
+    await using locks = await openDirectory(directory.path, { grace: 1_000 });
+    const lock = await locks.acquire("a");
+    await using rival = await startRival(directory.path);
+
+    daemon.kill(signal);
+    for (let steps = 0; !existsSync(`${directory.path}/granted`); steps++) {
+      ok(steps < 1_000, "the rival gets the lock");
+      block(20);
+    }
+    equal(lock.held, false);
+    await rival.output();
+  });
+}
+
+Deno.test("[P-160] a program that is blocked for less than its grace period keeps its lock through a restart", async () => {
+  await using directory = helperDirectory();
+  await using locks = await openDirectory(directory.path, { grace: 5_000 });
+  const lock = await locks.acquire("a");
+  block(5_000);
+  ok(lock.held);
+  Deno.kill(helpersOf(directory.path)[0]!, "SIGKILL");
+  block(500);
+  ok(lock.held);
+  ok(await lock.verify());
+});
+
+Deno.test("[P-160] a blocked program stops relying on a connection that a running daemon has closed", async () => {
+  await using directory = helperDirectory();
+  await using daemon = await startDaemonProcess({ directory: directory.path });
+  await using locks = await openDirectory(directory.path, { grace: 1_000 });
+  const lock = await locks.acquire("a");
+  const { session } = (await locks.who("a")).held[0]!;
+
+  const [program, ...args] = commandArgv(["kick", "--server", daemon.url, "--reason=test", session]);
+  equal(new Deno.Command(program, { args, stderr: "inherit" }).outputSync().code, 0);
+  block(1_000);
+  equal(lock.held, false);
 });
 
 Deno.test("a helper hands over to a regular daemon and back, and the holder keeps its lock", async () => {

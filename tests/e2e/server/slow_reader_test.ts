@@ -1,6 +1,8 @@
 // Peers that do not read use bounded memory and do not affect other clients.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { type Client, connect } from "../../../client/mod.ts";
+import { encodeJson } from "../../../server/cluster/wire.ts";
+import { readActive } from "../../../server/store/directory/local/active.ts";
 import { Store } from "../../../server/store/store.ts";
 import {
   type DaemonProcess,
@@ -210,6 +212,37 @@ for (const [transport, connectNonReader] of Object.entries(NON_READING_PEERS)) {
     match(metrics, /^distrilock_slow_readers_cut_total 1$/m);
   });
 }
+
+Deno.test("[P-60] [P-160] a local client that is disconnected for not reading keeps its grace period", async () => {
+  await using daemon = await startDaemonProcess({ flags: [withLimit("outputBytesMax", 65_536)] });
+  await using client = await connect(daemon.url);
+  const configs = await Promise.all([..."01234"].map((digit) => client.acquire(`config${digit}`)));
+  for (const config of configs) await config.setValue("\u0001".repeat(1_024));
+  const { port, key } = readActive(daemon.directory)!;
+  using socket = await Deno.connect({ port });
+  await socket.write(encodeJson({ kind: "client", key, isLocal: true }));
+  await socket.read(new Uint8Array(1));
+  const requests = [
+    { id: 1, op: "hello", version: 1, grace: 30_000 },
+    { id: 2, op: "acquire", name: "job" },
+    ...Array.from(
+      { length: 5_000 },
+      (_, index) => ({ id: index + 3, op: "acquire", name: `config${index % 5}`, mode: "PR" }),
+    ),
+  ];
+  await writeAll(socket, ENCODER.encode(requests.map((request) => `${JSON.stringify(request)}\n`).join("")));
+  await eventually(
+    "the requests are queued",
+    async () => (await client.who("config4")).waitingCount === 1_000,
+  );
+
+  for (const config of configs) await config.release();
+  await eventually(
+    "the peer is dropped",
+    () => daemon.log.some(({ event }) => event === "connection.dropped"),
+  );
+  ok((await client.who("job")).held[0]?.detachedUntil);
+});
 
 for (const [transport, connectNonReader] of Object.entries(NON_READING_PEERS)) {
   Deno.test(`others cannot take the lock of a client that does not read for a while (${transport})`, async () => {

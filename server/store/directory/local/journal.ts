@@ -33,7 +33,7 @@ import type { Persistence } from "../../store.ts";
 import { openFile, RecordFile } from "./files.ts";
 import { type Boot, downtimeSince, type LocalRecord, LocalReplay, type Timestamp } from "./journal_time.ts";
 import { type OwnerFile, pathOf } from "./owner.ts";
-import { isRunning } from "./presence.ts";
+import { announce, isRunning } from "./presence.ts";
 import { checkExtent, isShorter, readStatus, type Status, writeStatus } from "./status.ts";
 import { readFloor, TokenCounter } from "./token_counter.ts";
 
@@ -112,6 +112,12 @@ export class LocalJournal implements Term, JournalSink {
 
   readonly isRunning = (daemon: string): boolean => isRunning(this.#options.directory, daemon);
 
+  announceConnection(id: string): Disposable | undefined {
+    let presence: Disposable | undefined;
+    this.#orWarn(() => presence = announce(this.#options.directory, id));
+    return presence && { [Symbol.dispose]: () => void this.#orWarn(() => presence![Symbol.dispose]()) };
+  }
+
   /** Also rejects with a DirectoryError. */
   async recover({ timers, pause }: RecoverOptions): Promise<Persistence> {
     const { directory, owner, clock } = this.#options;
@@ -138,13 +144,18 @@ export class LocalJournal implements Term, JournalSink {
   }
 
   /** Continues the journal's time, and requests a recovery if unsynced lines may be missing. */
-  #resume({ state, last }: LocalReplay, status: Status | undefined, isCut: boolean): void {
+  #resume(replay: LocalReplay, status: Status | undefined, isCut: boolean): void {
+    const { state, last } = replay;
     const { boot, clock } = this.#options;
     const downMs = last && downtimeSince(last, boot, clock);
     this.#epochMs = last ? last.atMs + (downMs ?? 0) - clock.now() : epochMsOf(clock);
     const unsyncedMs = status?.unsyncedMs ?? (last ? UNSYNCED_GRACE_MS_MAX : 0);
     // The uptime does not shorten the pause, because the disk may have moved to another host.
     const pauseMs = downMs === undefined || isCut ? unsyncedMs : 0;
+    const recovery = pauseMs > 0 ? requestRecovery(state, { cause: "power", pauseMs }) : [];
+    // Under its old header, the earlier release would misread this one's records after a rollback. The new
+    // file must already request the recovery, because it no longer shows that lines were missing.
+    if (this.#file.hasEarlierFormat) this.#file.replace(replay.records());
     // The status keeps the evidence of a loss until the request is synced.
     const written = pauseMs > 0 && status ? status.written : this.#file.extent;
     this.#status = { ...this.#status, written, synced: this.#file.extent };
@@ -153,7 +164,7 @@ export class LocalJournal implements Term, JournalSink {
     for (const lock of state.requests()) this.#cover(graceMsOfSaved(lock));
     this.#state = "writing";
     // The request shares a line with the first timestamp of this boot, which hides the reboot from now on.
-    this.#appendLine(pauseMs > 0 ? requestRecovery(state, { cause: "power", pauseMs }) : []);
+    this.#appendLine(recovery);
   }
 
   #persistence(recovered: Replay): Persistence {

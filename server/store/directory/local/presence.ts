@@ -3,6 +3,9 @@
  * runtime's lock on a file that is named after its id. The kernel releases that lock when the daemon exits,
  * but not while it is frozen.
  *
+ * The active daemon keeps such a file for each connection of `openDirectory` too, under that connection's id.
+ * A client whose thread is blocked cannot read from its socket, but it can test this lock [P-160].
+ *
  * @module
  */
 import { isSystemError } from "../../../runtime/system_error.ts";
@@ -41,6 +44,37 @@ export function isRunning(directory: string, daemon: string): boolean {
     if (!isSystemError(error)) throw error;
     // Any other failure, such as a lack of file descriptors, is no proof that the daemon has exited.
     return !(error instanceof Deno.errors.NotFound);
+  }
+}
+
+/** A client's view of a file that its daemon has announced. */
+export class PresenceProbe implements Disposable {
+  /** Undefined once the lock is not known to be held. */
+  #file: Deno.FsFile | undefined;
+
+  constructor(directory: string, id: string) {
+    this.#file = unlessSystemError(() => Deno.openSync(pathOfDaemon(directory, id)));
+  }
+
+  /** Whether the daemon is certain to have the lock now. Unlike {@link isRunning}, a failure means false. */
+  isPresent(): boolean {
+    if (unlessSystemError(() => this.#file?.tryLockSync(false)) === false) return true;
+    this[Symbol.dispose]();
+    return false;
+  }
+
+  [Symbol.dispose](): void {
+    this.#file?.close();
+    this.#file = undefined;
+  }
+}
+
+function unlessSystemError<T>(work: () => T): T | undefined {
+  try {
+    return work();
+  } catch (error) {
+    if (!isSystemError(error)) throw error;
+    return undefined;
   }
 }
 
