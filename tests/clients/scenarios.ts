@@ -549,6 +549,43 @@ scenario("acquiring a lease with the caller's key is idempotent", { needs: "leas
   await lease("the-key-of-the-second-job").fails("busy");
 });
 
+/** Makes the driver cancel a request for a lease on "a" that the server has already granted. */
+async function cancelGrantedLease(stage: Stage, key: string | undefined): Promise<Client> {
+  const { driver, rival, relay } = await stage.startWithRelay();
+  const blocker = await rival.acquire("a");
+  const request = driver.send("lease", { name: "a", ttlMs: LONG_TTL_MS, key });
+  await untilWaiting(rival, "a", 1);
+  const deliverResponses = relay.delayResponses();
+  await blocker.release();
+  await untilWaiting(rival, "a", 0);
+  if (key) await rival.restoreLease("a", key);
+  driver.cancel(request);
+  await request.fails("cancelled");
+  deliverResponses();
+  // After one round trip the driver has read the grant, and after two the server has read any release.
+  await driver.hold("b");
+  await driver.hold("c");
+  return rival;
+}
+
+scenario(
+  "[I-1] a cancelled request keeps the lease of the caller's key, which another process is using",
+  { needs: "leases" },
+  async (stage) => {
+    const rival = await cancelGrantedLease(stage, "the-key-of-the-job");
+    equal(await rival.tryAcquire("a"), null);
+  },
+);
+
+scenario(
+  "[I-4] a cancelled request releases the lease of a generated key",
+  { needs: "leases" },
+  async (stage) => {
+    const rival = await cancelGrantedLease(stage, undefined);
+    await rival.acquire("a", PROMPTLY);
+  },
+);
+
 scenario(
   "[P-148] only a generated key releases its lease without the token",
   { needs: "sessions" },

@@ -81,8 +81,8 @@ const OPERATIONS: Record<string, (request: Request, signal: AbortSignal) => Prom
   },
   proceed: ({ target }) => gates.get(target)!(),
   close: () => client.close(),
-  async lease({ id, name, ttlMs, waitMs, key, attempt }) {
-    const lease = await client.lease(name, { ttl: ttlMs, wait: waitMs, key, attempt });
+  async lease({ id, name, ttlMs, waitMs, key, attempt }, signal) {
+    const lease = await client.lease(name, { ttl: ttlMs, wait: waitMs, key, attempt, signal });
     held.set(id, lease);
     return { token: lease.token, key: lease.key };
   },

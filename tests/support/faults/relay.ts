@@ -48,6 +48,13 @@ export class Relay implements Disposable {
     });
   }
 
+  /** Holds back what the server sends on existing connections, until the returned function is called. */
+  delayResponses(): () => void {
+    const sockets = [...this.#sockets].filter((socket) => !this.#serverSockets.has(socket));
+    for (const socket of sockets) socket.cork();
+    return () => sockets.forEach((socket) => socket.uncork());
+  }
+
   /** Silently stops forwarding on existing connections, in both directions. */
   freeze(): void {
     for (const socket of this.#sockets) {
