@@ -72,7 +72,6 @@ const FIELDS = {
   bin: { "distrilock-client": "cli/distrilock.js" },
   // Browser replacements for Node-only modules.
   browser: {
-    "./typescript/nesting.js": "./typescript/no_nesting.js",
     "./typescript/transport/sockets.js": "./typescript/transport/no_sockets.js",
     "./typescript/worker/thread.js": "./typescript/worker/browser/thread.js",
   },

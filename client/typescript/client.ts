@@ -51,7 +51,14 @@ import {
   rejectGenerators,
   RESPONSE_MS,
 } from "./lock.ts";
-import { type Body, checkNesting, enclosingLocks, runEnclosed, shareEnclosing } from "./nesting.ts";
+import {
+  type Body,
+  explainingWait,
+  runEnclosed,
+  seemsEnclosed,
+  shareExplicitly,
+  shareImplicitly,
+} from "./nesting.ts";
 import { type Duration, type InMs, inMs } from "../protocol/duration.ts";
 import { BACKUP_CHUNK_BYTES, BREAK_LOCKS_MAX } from "../protocol/limits.ts";
 import type {
@@ -84,12 +91,19 @@ export type TryOptions = Omit<AcquireOptions, "wait">;
 /** Options for {@link Requester.request}. */
 export interface RequestOptions extends AcquireOptions {
   /**
-   * Shares an enclosing lock of this client that covers the request, instead of failing with `DEADLOCK`. The
-   * body receives the outer lock, whose options apply. A shared lock inside a shared lock does this without
-   * the option. Nesting follows the async context, so unrelated tasks still exclude each other. Not available
-   * in browsers.
+   * Runs the body under this lock, which you already hold, instead of waiting for it. The body receives that
+   * lock, whose options apply, and which stays held until the body has finished. Bodies that share a lock do
+   * not exclude each other.
+   *
+   * The lock must belong to this client, and have all the requested names or slots in the same or a stronger
+   * mode. Otherwise the request fails with `BAD_REQUEST`, or with `NOT_HELD` if the lock has ended. A shared
+   * request inside the body of a shared lock needs no option.
+   *
+   * ```ts ignore
+   * await client.request("invoice/42", (lock) => client.request("invoice/42", { within: lock }, save));
+   * ```
    */
-  readonly reentrant?: boolean | undefined;
+  readonly within?: Lock | undefined;
 }
 
 /** Options for {@link Requester.once}. */
@@ -200,6 +214,13 @@ export interface RequestDefaults {
   readonly labels?: Labels | undefined;
 }
 
+/** Sends a request for a lock or lease in one session. */
+type SendAcquire<T> = (
+  session: Session,
+  fields: InMs<LockParams>,
+  options: InMs<AcquireOptions>,
+) => Promise<T>;
+
 /** Requests locks for a client, or for one owner within it (see `Client.owner`). */
 export class Requester {
   readonly #failover: Failover;
@@ -238,8 +259,7 @@ export class Requester {
    * waiting request first allows the session its grace period to resume.
    * @throws {InvalidRequestError} for an invalid name or option.
    * @throws {AccessDeniedError} if the access key was revoked, or lacks the permission.
-   * @throws {LockError} `DEADLOCK` inside the body of a lock that this request could wait for, even if nobody
-   * else wants that lock. Also for other rejections, such as `SUPERSEDED` or `LIMIT`.
+   * @throws {LockError} for other rejections, such as `SUPERSEDED`, `LIMIT`, or `DEADLOCK` for an owner.
    * @throws {LockLostError} if the lock expired or was broken before it could be returned.
    * @throws {TypeError} if `options` is not a plain object.
    * @throws `signal.reason` once the server confirms the cancellation or is unresponsive for 2 s, and no
@@ -330,18 +350,30 @@ export class Requester {
     await releaseLatest(this.#failover, { name, key, token });
   }
 
-  /** Runs `attempt` in one session after another, until it succeeds or fails for good. */
+  /** Validates a request, and waits for its lock or lease. */
   async #acquire<T>(
     names: string | readonly string[],
     options: AcquireOptions,
     body: unknown,
-    attempt: (session: Session, fields: InMs<LockParams>, options: InMs<AcquireOptions>) => Promise<T>,
+    attempt: SendAcquire<T>,
   ): Promise<T> {
     // Copy the options, because the caller may mutate them before the lock is granted.
-    const params = inMs(checkedOptions(options), invalidRequest);
-    const { wait, signal } = params;
+    const params: InMs<AcquireOptions> & { owner?: string | undefined } = inMs(
+      checkedOptions(options),
+      invalidRequest,
+    );
+    params.owner ??= this.#defaults.owner;
     const fields = this.#fieldsOf(names, params, body);
-    if (wait !== 0) checkNesting(this.#failover, names, params);
+    return await explainingWait(this.#failover, names, params, this.#retry(fields, params, attempt));
+  }
+
+  /** Runs `attempt` in one session after another, until it succeeds or fails for good. */
+  async #retry<T>(
+    fields: Record<string, unknown>,
+    params: InMs<AcquireOptions>,
+    attempt: SendAcquire<T>,
+  ): Promise<T> {
+    const { wait, signal } = params;
     const { clock } = this.#failover;
     const startMs = clock.now();
     const sequence = this.#failover.nextSequence();
@@ -411,13 +443,13 @@ export class Requester {
     // The remaining options become request fields, and validation rejects unknown fields.
     const { onYield, onExpiring, signal: _signal, renew: _renew, renewEveryMs: _interval, ...rest } = params;
     checkCallbacks({ onYield, onExpiring }, body);
+    if ("within" in rest) throw new TypeError('Option "within" requires a body. Use request().');
     // Assign the fields one by one, because spreading into a larger object is slow in V8.
     const fields: Record<string, unknown> = rest;
     if (typeof names !== "object") fields.name = names;
     else fields.names = Array.isArray(names) ? [...names] : names;
     fields.reason ??= this.#defaults.reason;
     fields.labels ??= this.#defaults.labels;
-    fields.owner ??= this.#defaults.owner;
     fields.yield = onYield ? true : undefined;
     return fields;
   }
@@ -468,14 +500,17 @@ export class Requester {
     ...rest: [Body<T>] | [RequestOptions, Body<T>]
   ): Promise<Awaited<T>> {
     const [options, body] = rest.length === 1 ? [{}, rest[0]] : rest;
-    const { reentrant, ...params } = checkedOptions<RequestOptions>(options);
+    const { within, ...params } = checkedOptions<RequestOptions>(options);
     const client = this.#failover;
     const work = rejectGenerators(body);
     params.signal?.throwIfAborted();
-    const shared = shareEnclosing(client, { ...params, names: [names].flat(), reentrant }, work);
+    if (within !== undefined) {
+      return await shareExplicitly(client, within, { ...params, names: [names].flat() }, work);
+    }
+    const shared = shareImplicitly(client, names, params, params.owner ?? this.#defaults.owner, work);
     if (shared) return await shared;
     const lock = await this.acquire(names, params);
-    return await runHolding(lock, () => runEnclosed({ client, lock, tree: params.tree }, work));
+    return await runHolding(lock, () => runEnclosed(client, lock, work));
   }
 
   /**
@@ -525,8 +560,7 @@ export class Requester {
     const context = { due: start.due, attempt: start.attempt!, lastSuccess: start.lastSuccess };
     const recordingFailure = async () => {
       try {
-        const scope = { client: this.#failover, lock, tree: false };
-        return await runEnclosed(scope, rejectGenerators((held: Lock) => body(held, context)));
+        return await runEnclosed(this.#failover, lock, rejectGenerators((held: Lock) => body(held, context)));
       } catch (error) {
         await failJob(lock, resultOfError(error, capture));
         throw error;
@@ -613,8 +647,7 @@ export async function runHolding<T>(
  * session ends, its locks are lost and the client opens a new session.
  *
  * Concurrent tasks can share a client. Two requests from the same client conflict just like requests from
- * different clients. A request inside the body of another shares its lock or fails, if it could otherwise
- * hang.
+ * different clients. To use a lock that you already hold, pass it to `request` as `within`.
  */
 export class Client extends Requester implements AsyncDisposable {
   readonly #failover: Failover;
@@ -930,8 +963,7 @@ export class Client extends Requester implements AsyncDisposable {
     const candidate = graceMs === ttlMs ? this : new Client(this.#failover.fork(ttlMs), this.#defaults);
     try {
       const work = rejectGenerators(body);
-      const enclosed: TermBody = (term) =>
-        runEnclosed({ client: this.#failover, lock: term.lock, tree: false }, () => work(term));
+      const enclosed: TermBody = (term) => runEnclosed(this.#failover, term.lock, () => work(term));
       await lead(candidate, name, options, enclosed);
     } finally {
       if (candidate !== this) await candidate.close();
@@ -965,11 +997,11 @@ export class Client extends Requester implements AsyncDisposable {
    * when that has finished. If it has not finished after 10 s, the lock is left to expire, as if this process
    * had crashed. So are all locks if the client is disconnected.
    *
-   * Resolves when the server confirms, or after 2 s without a response. Inside a callback it resolves at
-   * once.
+   * Resolves when the server confirms, or after 2 s without a response. In the async context of a running
+   * callback it resolves at once, and {@link closed} tells when it has finished.
    */
   close(): Promise<void> {
-    const isInBody = enclosingLocks(this.#failover).length > 0;
+    const isInBody = seemsEnclosed(this.#failover);
     const closing = this.#failover.close();
     // A body that awaits this could never finish. Its lock is still released only when it has finished.
     return isInBody ? Promise.resolve() : closing;

@@ -43,7 +43,7 @@ import type {
   ResponseByOperation,
   ValueBlock,
 } from "../protocol/messages.ts";
-import type { Mode, ModeName } from "../protocol/modes.ts";
+import { type Mode, type ModeName, parseMode } from "../protocol/modes.ts";
 import type { OPERATIONS } from "../protocol/operations.ts";
 import type { Renewer } from "./transport/transport.ts";
 
@@ -234,7 +234,8 @@ export interface Lock extends AsyncDisposable {
    * await lock.convert("EX", { wait: 5_000 });
    * ```
    *
-   * @throws {LockBusyError} if a conflict outlasts `wait`.
+   * @throws {LockBusyError} if a conflict outlasts `wait`, or at once while the lock is shared by a request
+   * that did not pass it as `within`.
    * @throws {LockError} `DEADLOCK` if two conversions wait for each other (see `cycle`), or `BAD_REQUEST` for
    * a multi-name lock.
    * @throws {LockLostError} if the lock was lost. While disconnected, this can take until the end of the
@@ -281,6 +282,9 @@ export interface Lock extends AsyncDisposable {
    * until the session is resumed or its grace period expires. Await the release before you block the event
    * loop, because the request may not be sent until your code yields.
    *
+   * While a nested `request` shares the lock, the call returns at once, and the lock stays held until all of
+   * its bodies have finished.
+   *
    * @throws {LockLostError} if the lock was already lost, so part of your work ran unprotected.
    * @throws {LockError} if the release failed, for example with `STORE_UNAVAILABLE`. You no longer hold the
    * lock, but it may still block others, so call `release()` again.
@@ -317,6 +321,28 @@ export function giveUp(lock: Lock): void {
 /** Records that work is running under a lock until its release, which closing the client waits for. */
 export function markInUse(lock: Lock): void {
   if (lock instanceof SessionLock) lock.setInUse(true);
+}
+
+/** A lock under which the bodies of several requests can run. See `nesting.ts`. */
+export interface ShareableLock extends Lock {
+  readonly isTree: boolean;
+  /** Whether a request of `owner`, which may come from an unrelated task, can safely share the lock. */
+  admitsUnrelated(owner: string | undefined): boolean;
+  /** Records whether the body that the lock was acquired for is running. */
+  setBodyRunning(isRunning: boolean): void;
+  /** Keeps the lock held until the returned function is called, which performs a deferred release. */
+  addSharer(sharer: Sharer): () => Promise<void>;
+}
+
+/** The running body of a request that uses the lock of another. */
+interface Sharer {
+  /** Whether it has found the lock in its async context, so that the holder may know nothing of it. */
+  readonly isImplicit: boolean;
+}
+
+/** Returns undefined if `value` is not a lock of a session. */
+export function asShareable(value: unknown): ShareableLock | undefined {
+  return value instanceof SessionLock ? value : undefined;
 }
 
 /** Release callbacks by lock. Leader election needs them because `lock.signal` does not abort on release. */
@@ -368,7 +394,7 @@ type State =
   | { readonly name: "lost"; readonly error: LockLostError; isExpiredLocally: boolean };
 
 /** A {@link Lock}, with the methods that only its session may call. */
-class SessionLock implements Lock {
+class SessionLock implements ShareableLock {
   readonly name: string;
   readonly names: readonly string[];
   readonly tokens: Map<string, number> = new Map();
@@ -394,6 +420,13 @@ class SessionLock implements Lock {
   #earlyYields: Party[] | undefined = [];
   /** Cancels the delayed release scheduled by {@link lapse}. */
   #stopRelease = () => {};
+  /** Whether the holder's own work is running, as opposed to that of a sharer. */
+  #isInUse = false;
+  #isBodyRunning = false;
+  /** Undefined while there is none. */
+  #sharers: Set<Sharer> | undefined;
+  /** Whether `release` was called while the lock had sharers. */
+  #isReleaseDeferred = false;
 
   constructor(grant: GrantResponse, locks: Locks, options: InMs<AcquireOptions>, times: GrantTimes) {
     this.name = grant.name;
@@ -490,6 +523,12 @@ class SessionLock implements Lock {
     const { wait, signal } = inMs(checkedOptions(options, ["wait", "signal"]), invalidRequest);
     signal?.throwIfAborted();
     this.assertHeld();
+    // The server sees one holder, so it would let a reader become a writer beside the other reader.
+    if (parseMode(mode) !== this.mode && [...this.#sharers ?? []].some(({ isImplicit }) => isImplicit)) {
+      const message = `Cannot convert lock "${this.name}": another request shares it. ` +
+        "Retry later, or pass the lock to nested requests as { within: lock }.";
+      throw rejection({ code: "BUSY", message });
+    }
     const { requests } = this.#session;
     const pending = requests.send("convert", { lock: this.id, mode, wait }, (response) => {
       this.#converted(response);
@@ -565,13 +604,59 @@ class SessionLock implements Lock {
     }
   }
 
+  get isTree(): boolean {
+    return this.#options.tree ?? false;
+  }
+
+  admitsUnrelated(owner: string | undefined): boolean {
+    // A sharer can keep the lock after its owner has moved on. The server would still count the lock as that
+    // owner's, and report a deadlock that does not exist.
+    const hasOtherOwner = this.#options.owner !== undefined && this.#options.owner !== owner;
+    return this.held && !hasOtherOwner && !this.#session.requests.isConverting(this.id);
+  }
+
+  setBodyRunning(isRunning: boolean): void {
+    this.#isBodyRunning = isRunning;
+  }
+
+  addSharer(sharer: Sharer): () => Promise<void> {
+    const sharers = this.#sharers ??= new Set();
+    sharers.add(sharer);
+    this.#reportUse();
+    return async () => {
+      sharers.delete(sharer);
+      if (sharers.size > 0) return;
+      this.#sharers = undefined;
+      // All bodies have the same object, so the call to `release` may have come from a sharer.
+      if (this.#isReleaseDeferred && !this.#isBodyRunning) await this.#dispose();
+      else this.#reportUse();
+    };
+  }
+
   setInUse(isInUse: boolean): void {
+    this.#isInUse = isInUse;
+    this.#reportUse();
+  }
+
+  #reportUse(): void {
     const { inUse, onWorkStopped } = this.#locks;
+    const isInUse = this.#isInUse || this.#sharers !== undefined;
     if (isInUse && this.#state.name === "held") inUse.set(this.id, this);
     else if (!isInUse && inUse.delete(this.id)) onWorkStopped(this.id);
   }
 
   release(): Promise<void> {
+    if (this.#sharers === undefined) return this.releaseNow();
+    this.#isReleaseDeferred = true;
+    if (this.held) return Promise.resolve();
+    const lost = Promise.reject(withCallerStack(this.#loss!));
+    // Avoid an unhandled rejection if the caller does not await the release.
+    lost.catch(() => {});
+    return lost;
+  }
+
+  /** Releases the lock even if it has sharers. */
+  releaseNow(): Promise<void> {
     this.setInUse(false);
     const loss = this.held ? undefined : this.#loss;
     if (loss) withCallerStack(loss);
@@ -664,7 +749,7 @@ class SessionLock implements Lock {
     if (this.#state.name !== "held") return;
     this.lose("store", details, { isExpiredLocally: true });
     if (this.#released) return;
-    this.#stopRelease = this.#session.clock.after(STOP_MS_MAX, () => void this.release());
+    this.#stopRelease = this.#session.clock.after(STOP_MS_MAX, () => void this.releaseNow());
   }
 
   /** Records that a release was sent. If the request fails, `release` can be called again. */
@@ -935,7 +1020,7 @@ export class Locks {
       const loss = lost.find(({ lock }) => lock === id);
       if (!lock.held && !loss) {
         // Retry a failed release. A release that is merely unanswered has already been resent.
-        void lock.release();
+        void lock.releaseNow();
       } else if (!now) {
         lock.lose(loss?.reason ?? "session", { why: loss?.why });
         this.forget(id);

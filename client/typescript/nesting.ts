@@ -1,13 +1,18 @@
 /**
- * Nested locks: decides how a request relates to the locks that enclose it, and tracks those locks through
- * the async context. The server is not involved. See `docs/internals/design/clients.md#nested-locks`.
+ * Nested locks: decides how a request relates to the locks that enclose it. The server is not involved.
+ *
+ * The async context is only a hint that a request is nested. Queues, pools and event emitters run one task in
+ * the context of another, so an unrelated request can inherit the context of a body. The hint therefore never
+ * rejects a request, and never shares a lock that conflicts with it. That takes the option `within`. See
+ * `docs/internals/design/clients.md#nested-locks`.
  *
  * @module
  */
-import { invalidRequest, LockError } from "./errors.ts";
+import type { Clock } from "./clock.ts";
+import { invalidRequest, LockBusyError, sentence } from "./errors.ts";
 import type { Failover } from "./failover.ts";
 import { type AsyncContext, builtin } from "./host.ts";
-import type { AcquireOptions, Lock } from "./lock.ts";
+import { type AcquireOptions, asShareable, type Lock, type ShareableLock } from "./lock.ts";
 import { compatible, covers, type Mode, parseMode } from "../protocol/modes.ts";
 
 /** A lock that encloses a request. */
@@ -40,7 +45,7 @@ export function isCovered(outer: OuterLock, inner: InnerRequest): boolean {
 
 /**
  * Whether `inner` uses `outer` instead of a lock of its own. Two locks that could be held together need no
- * `reentrant` for that, because sharing lets nothing run that they would have excluded.
+ * `isReentrant` for that, because sharing lets nothing run that they would have excluded.
  */
 export function isShared(outer: OuterLock, inner: InnerRequest, isReentrant: boolean): boolean {
   if (!isCovered(outer, inner) || outer.mode === "NL") return false;
@@ -67,13 +72,21 @@ export const WIDEN_ADVICE = "Acquire all the names or slots in the outer lock, i
 /** Runs while a lock is held. */
 export type Body<T> = (lock: Lock) => T | PromiseLike<T>;
 
+/** A request as the caller has made it. */
+type RequestParams = Omit<InnerRequest, "names">;
+
+/** How long a request that seems nested waits before the client warns about it. */
+const WARNING_MS = 2_000;
+
 /** The lock of one running body. */
 interface Scope {
   readonly client: Failover;
-  readonly lock: Lock;
-  readonly tree: boolean | undefined;
-  /** The running inner bodies that share the lock. */
-  readonly sharers: Set<Promise<unknown>>;
+  readonly lock: ShareableLock;
+  /**
+   * False for a body that has used `within`. Its lock may come from `acquire`, whose holder has no protection
+   * against an unrelated task that releases the lock.
+   */
+  readonly sharesImplicitly: boolean;
   /** A timer inherits the context of the body that set it, and can fire after that body has finished. */
   isRunning: boolean;
 }
@@ -89,76 +102,137 @@ function scopesOf({ root }: Failover): readonly Scope[] {
   return currentScopes().filter(({ client }) => client.root === root);
 }
 
-/** Returns the locks of `client` whose bodies the caller runs in. */
-export function enclosingLocks(client: Failover): readonly Lock[] {
-  return scopesOf(client).map(({ lock }) => lock);
+/** Whether the caller has the async context of a running body of `client`. */
+export function seemsEnclosed(client: Failover): boolean {
+  return scopesOf(client).length > 0;
 }
 
-/** Runs `body` so that the requests inside it know about `lock`, unless the runtime has no async context. */
-export async function runEnclosed<T>(
-  { client, lock, tree }: Pick<Scope, "client" | "lock" | "tree">,
+/** Calls `body` so that the requests inside it know about `scope`, if the runtime has async context. */
+function enter<T>(scope: Scope, body: Body<T>): T | PromiseLike<T> {
+  context ??= newContext();
+  return context ? context.run([...currentScopes(), scope], () => body(scope.lock)) : body(scope.lock);
+}
+
+/** Runs the body for which `granted` was acquired. The caller releases the lock afterwards. */
+export async function runEnclosed<T>(client: Failover, granted: Lock, body: Body<T>): Promise<Awaited<T>> {
+  const lock = asShareable(granted)!;
+  const scope = { client, lock, sharesImplicitly: true, isRunning: true };
+  lock.setBodyRunning(true);
+  try {
+    return await enter(scope, body);
+  } finally {
+    scope.isRunning = false;
+    lock.setBodyRunning(false);
+  }
+}
+
+/** Runs `body` under the lock that the caller has passed as `within`. */
+export function shareExplicitly<T>(
+  client: Failover,
+  within: Lock,
+  inner: InnerRequest,
   body: Body<T>,
 ): Promise<Awaited<T>> {
-  context ??= newContext();
-  if (!context) return await body(lock);
-  const scope: Scope = { client, lock, tree, sharers: new Set(), isRunning: true };
-  try {
-    return await context.run([...currentScopes(), scope], () => body(lock));
-  } finally {
-    // Nested requests that the body did not await still need the lock.
-    while (scope.sharers.size > 0) await Promise.allSettled(scope.sharers);
-    scope.isRunning = false;
+  const lock = asShareable(within);
+  if (!lock) {
+    throw invalidRequest('Invalid option "within": expected a lock, such as the argument of a body.');
   }
+  lock.assertHeld();
+  const invalid = `Invalid option "within": the ${lock.mode} lock on ${quoted(lock.names)}`;
+  if (!client.root.sessions.some(({ hello }) => hello.session === lock.session)) {
+    throw invalidRequest(`${invalid} belongs to another client. Use the client that has acquired it.`);
+  }
+  if (!isCovered(outerLock(lock, lock.isTree), inner)) {
+    throw invalidRequest(`${invalid} does not cover the request for ${quoted(inner.names)}. ${WIDEN_ADVICE}`);
+  }
+  return runShared({ client, lock, sharesImplicitly: false, isRunning: true }, body);
 }
 
-/** Runs `body` under an enclosing lock. Returns undefined if the request needs a lock of its own. */
-export function shareEnclosing<T>(
+/**
+ * Runs `body` under a lock of the async context that could be held beside the requested one, as that of a
+ * reader can. Returns undefined if the request needs a lock of its own.
+ */
+export function shareImplicitly<T>(
   client: Failover,
-  inner: InnerRequest & { readonly reentrant?: boolean | undefined },
+  names: string | readonly string[],
+  params: RequestParams,
+  owner: string | undefined,
   body: Body<T>,
 ): Promise<Awaited<T>> | undefined {
-  const { reentrant = false } = inner;
-  if (reentrant && !builtin("async_hooks")) {
-    throw invalidRequest('Option "reentrant" requires Node 20.16 or later, Deno or Bun.');
-  }
-  const scope = scopesOf(client).find(({ lock, tree }) =>
-    (reentrant || lock.held) && isShared(outerLock(lock, tree), inner, reentrant)
+  const scope = scopesOf(client).find(({ lock, sharesImplicitly }) =>
+    sharesImplicitly && lock.admitsUnrelated(owner) &&
+    isShared(outerLock(lock, lock.isTree), { ...params, names: [names].flat() }, false)
   );
-  return scope && runShared(scope, body);
+  return scope && runShared({ ...scope }, body);
 }
 
-async function runShared<T>({ lock, sharers }: Scope, body: Body<T>): Promise<Awaited<T>> {
-  lock.assertHeld();
-  const running = Promise.resolve(lock).then(body);
-  sharers.add(running);
+async function runShared<T>(scope: Scope, body: Body<T>): Promise<Awaited<T>> {
+  const { lock } = scope;
+  const leave = lock.addSharer({ isImplicit: scope.sharesImplicitly });
   try {
-    const result = await running;
+    const result = await enter(scope, body);
     lock.signal.throwIfAborted();
     return result;
   } finally {
-    sharers.delete(running);
+    scope.isRunning = false;
+    await leave();
   }
 }
 
 /**
- * Throws `DEADLOCK` if a request could wait for an enclosing lock. It does so even without contention, so
- * that the application's tests find the mistake.
+ * Returns the result of `acquiring`. While the request could be waiting for a lock of its own async context,
+ * a long wait logs a warning, and a timeout explains the likely cause.
  */
-export function checkNesting(
+export function explainingWait<T>(
   client: Failover,
   names: string | readonly string[],
-  options: Omit<InnerRequest, "names">,
-): void {
-  if (context?.getStore() === undefined) return;
-  const inner = { ...options, names: [names].flat() };
-  for (const { lock, tree } of scopesOf(client)) {
-    const outer = outerLock(lock, tree);
-    if (!lock.held || !canWaitFor(outer, inner, client.prefix)) continue;
-    const advice = isCovered(outer, inner) ? "Use request() with reentrant: true to share it." : WIDEN_ADVICE;
-    const message = `Deadlock: this request could wait for the enclosing lock on "${lock.name}". ${advice} ` +
-      "If the body does not wait for this request, start it outside the body's async context.";
-    throw new LockError({ code: "DEADLOCK", message });
+  params: RequestParams & Pick<AcquireOptions, "signal">,
+  acquiring: Promise<T>,
+): Promise<T> {
+  const scopes = scopesOf(client);
+  if (scopes.length === 0) return acquiring;
+  const inner = { ...params, names: [names].flat() };
+  // An aborted request rejects with its signal's reason, which may be the timeout of another request.
+  const explain = () => params.signal?.aborted ? undefined : describeNesting(scopes, inner, client.prefix);
+  return explain() === undefined ? acquiring : awaitExplaining(client.clock, acquiring, explain);
+}
+
+async function awaitExplaining<T>(
+  clock: Clock,
+  acquiring: Promise<T>,
+  explain: () => string | undefined,
+): Promise<T> {
+  const disarm = clock.after(WARNING_MS, () => {
+    const hint = explain();
+    if (hint) builtin("process")?.emitWarning(`distrilock: ${hint}`);
+  });
+  try {
+    return await acquiring;
+  } catch (error) {
+    if (!(error instanceof LockBusyError) || error.code !== "TIMEOUT") throw error;
+    const hint = explain();
+    throw hint ? new LockBusyError({ ...error, message: `${sentence(error.message)} ${hint}` }) : error;
+  } finally {
+    disarm();
   }
+}
+
+/** Returns undefined unless `inner` could wait for one of the bodies that are still running. */
+function describeNesting(scopes: readonly Scope[], inner: InnerRequest, prefix = ""): string | undefined {
+  for (const { lock, isRunning } of scopes) {
+    const outer = outerLock(lock, lock.isTree);
+    if (!isRunning || !lock.held || !canWaitFor(outer, inner, prefix)) continue;
+    const advice = isCovered(outer, inner)
+      ? "To share the outer lock, pass it to request() as { within: lock }."
+      : WIDEN_ADVICE;
+    return `The request for ${quoted(inner.names)} seems to be nested in the body that holds ` +
+      `${quoted(lock.names)}. If that body awaits the request, they wait for each other. ${advice}`;
+  }
+  return undefined;
+}
+
+function quoted(names: readonly string[]): string {
+  return names.map((name) => `"${name}"`).join(", ");
 }
 
 function newContext(): AsyncContext<readonly Scope[]> | undefined {

@@ -260,24 +260,28 @@ scenario(
   },
 );
 
-scenario("a nested request that could hang fails without contention", { needs: "nesting" }, async (stage) => {
-  const { driver, rival } = await stage.start();
-  const pairs = [
-    [{}, {}],
-    [{}, { mode: "shared" }],
-    [{ mode: "shared" }, {}],
-    [{ slots: 2 }, { slots: 2 }],
-    [{ via: "once" }, {}],
-    [{ via: "lead" }, {}],
-  ];
-  for (const [index, [outer, inner]] of pairs.entries()) {
-    const name = `name-${index}`;
-    const block = await driver.enter(name, { ...outer, inner: { name, ...inner } });
-    driver.proceed(block);
-    await block.fails("deadlock");
-    await rival.acquire(name, PROMPTLY);
-  }
-});
+scenario(
+  "a nested request that could hang fails without contention",
+  { needs: "deadlocks" },
+  async (stage) => {
+    const { driver, rival } = await stage.start();
+    const pairs = [
+      [{}, {}],
+      [{}, { mode: "shared" }],
+      [{ mode: "shared" }, {}],
+      [{ slots: 2 }, { slots: 2 }],
+      [{ via: "once" }, {}],
+      [{ via: "lead" }, {}],
+    ];
+    for (const [index, [outer, inner]] of pairs.entries()) {
+      const name = `name-${index}`;
+      const block = await driver.enter(name, { ...outer, inner: { name, ...inner } });
+      driver.proceed(block);
+      await block.fails("deadlock");
+      await rival.acquire(name, PROMPTLY);
+    }
+  },
+);
 
 scenario("a nested request that cannot hang is sent to the server", { needs: "nesting" }, async (stage) => {
   const { driver } = await stage.start();

@@ -21,6 +21,7 @@ export const GO: ClientUnderTest = {
     "leases",
     "attempts",
     "nesting",
+    "deadlocks",
     "closing",
     "elections",
     "sessions",

@@ -23,6 +23,7 @@ export const PYTHON: ClientUnderTest = {
     "leases",
     "attempts",
     "nesting",
+    "deadlocks",
     "closing",
     "elections",
     "sessions",

@@ -1,7 +1,7 @@
 /** The defaults, errors and nested locks that a new user of the client or the CLI meets first. */
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { hostname } from "node:os";
-import { connect, ConnectionError, InvalidRequestError, LockBusyError, LockLostError } from "../../../mod.ts";
+import { connect, ConnectionError, InvalidRequestError, LockBusyError } from "../../../mod.ts";
 import { hasOpenssl, makeCertificates } from "../../support/daemon/certificates.ts";
 import { commandArgv, runCommand } from "../../support/daemon/command.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../../support/daemon/daemon.ts";
@@ -122,55 +122,6 @@ for (
     await client.acquire("a", { wait: 2_000 });
   });
 }
-
-const REENTRANT = { reentrant: true, wait: 50 };
-
-Deno.test("a reentrant request shares only an enclosing lock that covers it", async () => {
-  await using daemon = await startDaemon();
-  await using client = await connect(daemon.url);
-  await using other = await connect(daemon.url);
-  const nested = (names: string | string[], more = {}) =>
-    client.request(names, { ...REENTRANT, ...more }, (lock) => lock);
-  const entered = Promise.withResolvers<void>();
-  const unrelated = rejects(entered.promise.then(() => nested("a")), LockBusyError);
-  await client.request(["a", "b"], { ...REENTRANT, mode: "PW", tree: true }, async (outer) => {
-    equal(await nested("b", { mode: "shared" }), outer);
-    equal(await nested("a/x", { mode: "PW", tree: true }), outer);
-    ok(outer.held);
-    deepEqual((await nested("c")).names, ["c"]);
-    await rejects(nested("a"), { code: "DEADLOCK" });
-    await rejects(nested(["a", "c"], { mode: "PW" }), { code: "DEADLOCK" });
-    await rejects(nested("a", { mode: "PW", reentrant: false }), { code: "DEADLOCK" });
-    await rejects(other.request("a", { ...REENTRANT, mode: "PW" }, () => {}), LockBusyError);
-    entered.resolve();
-    await unrelated;
-  });
-  await client.request(
-    "s",
-    { ...REENTRANT, slots: 2 },
-    async (outer) => equal(await nested("s", { slots: 2 }), outer),
-  );
-});
-
-Deno.test("a reentrant lock lasts until its last body ends, and is not shared after that or once lost", async () => {
-  await using daemon = await startDaemon();
-  await using client = await connect(daemon.url);
-  const ended = Promise.withResolvers<void>();
-  const { token, unawaited, late } = await client.request("a", REENTRANT, ({ token }) => ({
-    token,
-    unawaited: client.request("a", REENTRANT, (lock) => client.who("a").then(() => lock.verify())),
-    late: ended.promise.then(() => client.request("a", REENTRANT, (lock) => lock.token)),
-  }));
-  ok(await unawaited);
-  ended.resolve();
-  ok(await late > token);
-  const broken = client.request("a", REENTRANT, async (lock) => {
-    await client.break("a", { token: lock.token, reason: "test" });
-    await lock.verify();
-    await client.request("a", REENTRANT, () => ok(false, "ran without the lock"));
-  });
-  await rejects(broken, LockLostError);
-});
 
 Deno.test("a nested distrilock lock fails at once, or shares the lock with --reentrant", async () => {
   await using daemon = await startDaemon();
