@@ -22,9 +22,11 @@ from ._errors import (
     ConnectionError, ERROR_CLASSES, LockBusyError, LockError, LockLostError, Message, NoSessionError,
     invalid, is_interrupt, sentence, session_ended,
 )
-from ._lock import release_quietly
-from ._nesting import LockT, Section, check_nesting, find_shared, is_used_by_thread
+from ._lease import lease_session
+from ._lock import BaseLock, release_quietly
+from ._nesting import LockT, Section, guard_wait, is_used_by_thread, share_enclosing, share_explicitly
 from ._options import Duration, Names, to_fields, to_names, to_seconds
+from ._process import Process, begin_child
 from ._resolver import lookups
 from ._session import QUEUE_POSITION_LOST, Session, TrackedLock
 from ._waiting import Steps, begin_exit, exit_daemon_thread, io_threads, run, sleep
@@ -44,6 +46,8 @@ class BaseClient(Generic[LockT]):
     The part of a client that the synchronous and asyncio interfaces share. A client has one current session,
     and opens a new session when a request finds that it has ended.
     """
+
+    _lock_class: Type[LockT]
 
     def __init__(
         self,
@@ -137,11 +141,11 @@ class BaseClient(Generic[LockT]):
         return self._fork(ttl if self._grace else 0), {"ttl": ttl, "renew_every": renew_every}
 
     def _lease_request(
-        self, op: str, fields: Message, on_repeat: Callable[[], object] = lambda: None
+        self, process: Process, op: str, fields: Message, on_repeat: Callable[[], object] = lambda: None
     ) -> Steps[Message]:
-        """Sends a lease request, again if its session ends. Calls `on_repeat` if it was sent twice."""
+        """Sends a lease request for `process`, again if its session ends. Calls `on_repeat` if it was sent twice."""
         while True:
-            session = yield from self._any_session()
+            session = yield from lease_session(process, fields.get("name", ""), self._any_session())
             resumes = session.resumes
             try:
                 return (yield from session.request(op, fields, offline_timeout=self._offline_timeout()))
@@ -205,13 +209,27 @@ class BaseClient(Generic[LockT]):
                 return {**leader, "value": party.get("reason")}
         return None
 
-    def _enter(self, names: Names, section: Section[LockT], reentrant: bool, **options: Any) -> Steps[LockT]:
-        """Starts a `lock()` block, with a new lock or with that of an enclosing block."""
+    def _enter(
+        self, names: Names, section: Section[LockT], reentrant: bool, within: Optional[LockT], **options: Any
+    ) -> Steps[LockT]:
+        """Starts a `lock()` block, with a new lock or with that of another block."""
         names = to_names(names)
-        outer = cast(Optional[LockT], find_shared(self._scope, names, options, reentrant))
-        lock = outer or (yield from self._acquire(names, section.taken, **options))
-        section.enter(lock)
+        if within is not None:
+            return share_explicitly(section, self._scope, self._lock_class, within, names, options)
+        lock = share_enclosing(section, self._scope, self._lock_class, reentrant, names, options)
+        if lock is None:
+            lock = yield from self._acquire(names, section.taken, **options)
+            section.enter(lock)
         return lock
+
+    def _finished_clients(self, section: Section[LockT]) -> List[BaseClient[Any]]:
+        """
+        Returns the temporary clients to close after a block of the `lock` functions. Closing a client ends its
+        lock, so that is left to the last block that shares the lock.
+        """
+        if section.has_passed_on:
+            return []
+        return list({self, *(cast(BaseClient[Any], lock._session._client) for lock in section.taken)})
 
     def _campaign(self, name: str, taken: List[LockT], **options: Any) -> Steps[Optional[LockT]]:
         """Waits for leadership, retrying through outages. Returns None once the client is closed."""
@@ -233,18 +251,22 @@ class BaseClient(Generic[LockT]):
 
     def _acquire(self, names: Names, taken: List[LockT], **options: Any) -> Steps[LockT]:
         """Appends each grant to `taken` on arrival, so that the caller can release it after any interrupt."""
-        wait: Optional[float] = options.pop("wait", None)
+        wait = options.pop("wait", None)
         wait = None if wait is None else to_seconds("wait", wait)
-        until = math.inf if wait is None else clock.now() + wait
         names = to_names(names)
+        acquiring = self._wait_for_lock(names, taken, wait, options)
+        return (yield from acquiring if wait == 0 else guard_wait(self._scope, names, options, acquiring))
+
+    def _wait_for_lock(
+        self, names: List[str], taken: List[LockT], wait: Optional[float], options: Message
+    ) -> Steps[LockT]:
+        until = math.inf if wait is None else clock.now() + wait
         renew_every = options.pop("renew_every", math.inf)
         is_single = len(names) == 1 and options.get("any") is None
         fields = to_fields(**options, name=names[0]) if is_single else to_fields(**options, names=names)
         create_lock = self._lock_factory(options)
         options.update({key: to_seconds(key, options[key]) for key in ("ttl", "max_hold") if options.get(key)})
         options["renew_every"] = renew_every
-        if wait != 0:
-            check_nesting(self._scope, names, options)
         if options.get("on_yield"):
             fields["yield"] = True
 
@@ -342,6 +364,11 @@ _clients: weakref.WeakSet[BaseClient[Any]] = weakref.WeakSet()
 _disowned: list[socket.socket] = []  # sockets inherited from the parent process
 
 
+def end_term(lock: BaseLock) -> None:
+    """Keeps a child that a leader has forked, and that has returned from the leader's work, from campaigning."""
+    lock._process.check(f'The election for "{lock.name}"', "End a forked child with sys.exit() or os._exit().")
+
+
 def close_clients(clients: List[BaseClient[Any]], is_callers: Callable[[TrackedLock], bool]) -> Steps[List[Session]]:
     """
     Closes clients concurrently, so that timeouts do not add up. `is_callers` selects the locks whose work cannot
@@ -365,6 +392,7 @@ def _close_all() -> None:
 
 
 def _disown_all() -> None:
+    begin_child()
     # Finalizers that run during this function must not wait for a response.
     io_threads.add(threading.get_ident())
     for client in list(_clients):

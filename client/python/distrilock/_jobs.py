@@ -87,6 +87,8 @@ class JobCall:
 
     def finish_with(self, lock: BaseLock, error: BaseException) -> Steps[None]:
         """Records a run that has raised `error`. Command-line frameworks end successful runs with sys.exit(0)."""
+        if lock._process.is_parent:
+            return  # The exit of a forked child says nothing about the run.
         if isinstance(error, SystemExit) and _is_own_exit(error) and error.code in (0, None):
             yield from self.succeed(lock)
         elif self._has_timed_out(lock):

@@ -13,8 +13,9 @@ from . import _clock as clock
 from ._errors import (
     ConnectionError, LockBusyError, LockError, LockLostError, Message, NoSessionError, is_interrupt,
 )
-from ._nesting import check_nesting
+from ._nesting import guard_wait
 from ._options import Duration, Names, to_fields, to_names, to_seconds
+from ._process import Process, current_process
 from ._session import QUEUE_POSITION_LOST, Session
 from ._waiting import Steps, sleep
 
@@ -29,14 +30,29 @@ class LeaseClient(Protocol):
     def _session(self, until: float = ..., is_try: bool = ...) -> Steps[Session]: ...
 
     def _lease_request(
-        self, op: str, fields: Message, on_repeat: Callable[[], object] = ...
+        self, process: Process, op: str, fields: Message, on_repeat: Callable[[], object] = ...
     ) -> Steps[Message]: ...
+
+
+def lease_session(process: Process, name: str, opening: Steps[Session]) -> Steps[Session]:
+    """
+    Returns the session for a request about a lease of `process`. A forked child has the lease's key too, and the
+    server cannot tell it from the parent, so every lease request gets its session here.
+    """
+    check_process(process, name)
+    session = yield from opening
+    check_process(process, name)  # A signal handler may have forked during the wait.
+    return session
+
+
+def check_process(process: Process, name: str) -> None:
+    process.check(f'The lease on "{name}"', "To use it in a forked child, call restore_lease() there.")
 
 
 class BaseLease:
     """The part of a lease that the synchronous and asyncio interfaces share."""
 
-    def __init__(self, client: LeaseClient, key: str, state: Message, sent: float) -> None:
+    def __init__(self, client: LeaseClient, process: Process, key: str, state: Message, sent: float) -> None:
         parts = state.get("all", [state])
         self.key = key
         self.is_new: bool = state.get("new", False)
@@ -49,6 +65,7 @@ class BaseLease:
         self.slots: Dict[int, int] = {part["slot"]: part["token"] for part in parts if "slot" in part}
         self.values: Dict[str, Message] = {part["name"]: part["value"] for part in parts if "value" in part}
         self._client = client
+        self._process = process
         self._is_released = False
         self._version = 0
         self._update(state, sent)
@@ -65,9 +82,10 @@ class BaseLease:
     def remaining(self) -> float:
         """
         Returns for how many more seconds you may rely on the lease, by this process's clock and with a safety
-        margin. It knows nothing of renewals and releases by other processes, nor of a break.
+        margin. It knows nothing of renewals and releases by other processes, nor of a break. Returns 0 in a
+        forked child.
         """
-        return max(self._until - clock.now(), 0)
+        return 0 if self._process.is_parent else max(self._until - clock.now(), 0)
 
     def _update(self, state: Message, sent: float) -> None:
         until = clock.deadline_of(sent, state["expiresIn"] / 1000)
@@ -92,7 +110,8 @@ class BaseLease:
     def _request(self, op: str, fields: Message) -> Steps[None]:
         sent = clock.now()
         try:
-            self._update((yield from self._client._lease_request(op, {**self._reference(), **fields})), sent)
+            state = yield from self._client._lease_request(self._process, op, {**self._reference(), **fields})
+            self._update(state, sent)
         except LockLostError:
             self._until = -math.inf
             raise
@@ -103,7 +122,8 @@ class BaseLease:
         while not self._is_released:
             repeats: List[bool] = []
             try:
-                yield from self._client._lease_request("releaseLease", fields, partial(repeats.append, True))
+                on_repeat = partial(repeats.append, True)
+                yield from self._client._lease_request(self._process, "releaseLease", fields, on_repeat)
             except LockError as error:
                 if error.code == "STALE_VERSION":
                     fields["version"] = error._version
@@ -115,8 +135,9 @@ class BaseLease:
             self._is_released = True
         return True
 
-    def _lost_error(self) -> LockLostError:
-        return LockLostError(f'The lease on "{self.name}" had ended before it was released.', "NOT_HELD")
+    def _raise_lost(self) -> NoReturn:
+        check_process(self._process, self.name)
+        raise LockLostError(f'The lease on "{self.name}" had ended before it was released.', "NOT_HELD")
 
 
 LeaseT = TypeVar("LeaseT", bound=BaseLease)
@@ -124,24 +145,32 @@ LeaseT = TypeVar("LeaseT", bound=BaseLease)
 
 def find_lease(client: LeaseClient, create: Callable[..., LeaseT], op: str, key: str, **options: Any) -> Steps[LeaseT]:
     """Returns an existing lease. `op` is getLease or startAttempt."""
-    sent = clock.now()
-    state = yield from client._lease_request(op, to_fields(key=key, **options))
-    return create(client, key, state, sent)
+    process, sent = current_process(), clock.now()
+    state = yield from client._lease_request(process, op, to_fields(key=key, **options))
+    return create(client, process, key, state, sent)
 
 
 def acquire_lease(
     client: LeaseClient, create: Callable[..., LeaseT], names: Names, key: Optional[str], **options: Any
 ) -> Steps[LeaseT]:
-    """Waits for a lease. Repeats the request if its session ends, or if the grant expires on its way."""
+    """Waits for a lease."""
     wait = options.pop("wait", None)
     wait = None if wait is None else to_seconds("wait", wait)
-    until = math.inf if wait is None else clock.now() + wait
-    deadline = clock.now() + clock.RESPONSE_SECONDS if wait == 0 else until
     if any(option.startswith("on_") for option in options):
         raise TypeError("A lease has no callbacks, because nothing monitors it.")
     names = to_names(names)
-    if wait != 0:
-        check_nesting(client._scope, names, options)
+    acquiring = _wait_for_lease(client, create, names, key, wait, options)
+    return (yield from acquiring if wait == 0 else guard_wait(client._scope, names, options, acquiring))
+
+
+def _wait_for_lease(
+    client: LeaseClient, create: Callable[..., LeaseT], names: List[str], key: Optional[str], wait: Optional[float],
+    options: Message,
+) -> Steps[LeaseT]:
+    """Repeats the request if its session ends, or if the grant expires on its way."""
+    process = current_process()
+    until = math.inf if wait is None else clock.now() + wait
+    deadline = clock.now() + clock.RESPONSE_SECONDS if wait == 0 else until
     is_key_shared = key is not None
     key = secrets.token_hex(16) if key is None else key
     fields = to_fields(**options, names=names, key=key, key_generated=not is_key_shared)
@@ -149,11 +178,11 @@ def acquire_lease(
     if is_key_shared:  # Lets the server tell this call's retries from other users of the key.
         fields["idempotencyKey"] = secrets.token_hex(16)
     while True:
-        session = yield from client._session(deadline, is_try=wait == 0)
+        session = yield from lease_session(process, ", ".join(names), client._session(deadline, is_try=wait == 0))
         sent = clock.now()
         try:
             state = yield from session.request("lease", fields, None if wait is None else max(until - sent, 0))
-            lease = create(client, key, {**state, "new": state["new"] or not is_key_shared}, sent)
+            lease = create(client, process, key, {**state, "new": state["new"] or not is_key_shared}, sent)
             try:
                 # After a wait, the server may require a renewal [P-113], and the time of the grant is unknown.
                 is_late = clock.now() - sent > state["ttl"] / 10_000

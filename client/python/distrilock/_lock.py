@@ -7,17 +7,27 @@ expires locally before it expires on the server. A lost lock is never reacquired
 from __future__ import annotations
 
 import contextlib
+import enum
 import math
-from typing import Any, Callable, Dict, Iterable, List, NoReturn, Optional
+import threading
+from typing import Any, Callable, ContextManager, Dict, Iterable, List, NoReturn, Optional
 
 from . import _clock as clock
 from ._errors import (
-    ConnectionError, LockError, LockLostError, Message, NoResponseError, NoSessionError, ignoring,
+    ConnectionError, LockBusyError, LockError, LockLostError, Message, NoResponseError, NoSessionError, ignoring,
     is_interrupt, sentence,
 )
 from ._options import Duration, to_fields, to_seconds
 from ._session import Request, Session
 from ._waiting import Latch, Steps, may_wait, sleep
+
+
+class Role(enum.Enum):
+    """How a block or callback has come by its lock. See _nesting.py."""
+
+    HOLDER = enum.auto()  # It has acquired the lock, or is nested in a block of the same thread and task.
+    INVITED = enum.auto()  # It has passed the lock as `within`.
+    UNRELATED = enum.auto()  # It has found the lock in its context, so the holder may know nothing of it.
 
 
 class BaseLock:
@@ -37,6 +47,12 @@ class BaseLock:
         self._lost = Latch()
         self._sections: List[Any] = []  # the running blocks and callbacks; see _nesting.py
         self._handle_sections: List[Any] = []  # those that `with lock` has started
+        self._sections_mutex = threading.RLock()  # guards `_sections` and the next four fields
+        self._has_block = False  # whether the lock ends with a block or callback
+        self._is_release_due = False  # whether the last section must release the lock
+        self._is_ending = False  # whether its release is decided, so that no section may join
+        self._conversion: Optional[object] = None  # the latest conversion, unless it is known to have succeeded
+        self._process = session.process
         self._id: int = grant["lock"]
         self._session = session
         self._options = options
@@ -77,6 +93,11 @@ class BaseLock:
             state = f"lost: {self._loss_text}" if self._loss_text else "already released"
             raise LockLostError(sentence(f'Lock "{self.name}" was {state}'), "NOT_HELD")
 
+    @property
+    def _mutex(self) -> ContextManager[object]:
+        # The thread that held the mutex during a fork does not exist in the child.
+        return contextlib.nullcontext() if self._process.is_parent else self._sections_mutex
+
     def _start_work(self) -> None:
         """Keeps the client from releasing the lock when it closes. Raises LockLostError if that is too late."""
         # Register before checking. Closing uses the opposite order, so one side always sees the other.
@@ -88,6 +109,12 @@ class BaseLock:
             self.check()
 
     def _release(self, timeout: float = -1) -> Steps[bool]:
+        with self._mutex:
+            # All sections have the same object, so this call may come from any of them.
+            if any(section.role is not Role.HOLDER for section in self._sections):
+                self._is_release_due = True
+                return not self._is_lost()
+            self._is_ending = True
         self._session.stop_work(self)
         if not self._is_released and not self._is_lost():
             # Never reset this flag: the release may take effect before the response, or despite an error.
@@ -112,9 +139,17 @@ class BaseLock:
         def done(response: Message, _sent: float) -> None:
             self.mode, self.tokens[self.name] = response["mode"], response["token"]
             self.values = {self.name: response["value"]} if "value" in response else {}
+            if self._conversion is conversion:
+                self._conversion = None
 
         self.check()
         wait = None if wait is None else to_seconds("wait", wait)
+        with self._mutex:
+            # The server sees one holder, so it would let a reader become a writer beside the other reader.
+            if any(section.role is Role.UNRELATED for section in self._sections):
+                advice = "Retry later, or pass the lock to nested blocks as within=lock."
+                raise LockBusyError(f'Cannot convert lock "{self.name}": another task shares it. {advice}', "BUSY")
+            conversion = self._conversion = object()
         yield from self._request("convert", {"lock": self._id, "mode": mode}, wait, done)
         if self._is_lost():  # The process may have stalled since the response was sent.
             self.check()

@@ -1,24 +1,31 @@
 """
-Tracks the `with` blocks and callbacks that run under a lock, so that nested requests never hang, and closing
-the client does not release a lock that is in use.
+Tracks the `with` blocks and callbacks that run under a lock, so that nested requests never hang silently, and
+closing the client does not release a lock that is in use.
 
-A section encloses a request only if both the context and the thread match, because a pool thread can serve
-another request while a generator is suspended inside a block. A child task is enclosed, because its parent may be
-awaiting it. It runs concurrently, however, so it shares only a lock that it could also hold beside its parent.
+A request is nested for certain only if the context, the thread and the task of a section all match. The context
+alone is a hint, because queues and pools run unrelated work in the context of whoever started their worker. The
+thread alone proves nothing either: it can serve another request while a generator is suspended inside a block.
+A hint never rejects a request, and never shares a lock that conflicts with it. That takes the option `within`.
 """
 from __future__ import annotations
 
 import contextvars
-import os
+import logging
 import re
 import sys
 import threading
-from typing import Any, Dict, Generic, List, Optional, Set, Tuple, TypeVar
+from typing import Any, Dict, Generic, Iterable, List, Optional, Set, Tuple, Type, TypeVar, cast
 
-from ._errors import LockError, Message
-from ._lock import BaseLock
+from . import _clock as clock
+from ._errors import LockBusyError, LockError, LockLostError, Message, invalid, is_interrupt, sentence
+from ._lock import BaseLock, Role
+from ._process import Process, current_process
 from ._session import TrackedLock
+from ._waiting import Steps, T, with_alarm
 
+WARNING_SECONDS = 2.0  # how long a request that seems nested waits before the client warns about it
+
+_WIDEN_ADVICE = "Acquire all the names or slots in the outer lock, in the strongest mode needed."
 _ALIASES = {"exclusive": "EX", "shared": "PR", "update": "PW"}
 _CONFLICTS: Dict[str, Set[str]] = {
     "NL": set(),
@@ -39,24 +46,49 @@ class Section(Generic[LockT]):
     def __init__(self) -> None:
         self.taken: List[LockT] = []  # what this section must release after `exit`
         self.lock: Optional[LockT] = None  # set while the section runs
+        self.has_passed_on = False  # whether it has left the release of its own lock to another section
 
-    def enter(self, lock: LockT) -> None:
+    def enter(self, lock: LockT, role: Role = Role.HOLDER) -> None:
         """Raises LockLostError if the client is closing, because it may already have released the lock."""
-        lock._start_work()
-        self.thread, self.task = _current_thread(), _current_task()
-        self.lock = lock
-        lock._sections.append(self)
+        with lock._mutex:
+            lock._start_work()
+            self.thread, self.task, self.role = _current_thread(), _current_task(), role
+            self.lock = lock
+            lock._sections = [*lock._sections, self]
+            lock._has_block |= bool(self.taken)
         # A section can exit in another context, so `enter` prunes the variable instead.
         _sections.set((self, *(outer for outer in _sections.get() if outer.lock)))
 
+    def join(self, lock: LockT, role: Role) -> bool:
+        """Enters the lock of another section. Returns False if the lock has ended or cannot be shared now."""
+        with lock._mutex:
+            # Even a conversion that has failed here may still make the lock exclusive on the server.
+            if lock._is_ending or not lock.held or (role is Role.UNRELATED and lock._conversion):
+                return False
+            self.enter(lock, role)
+        return True
+
     def exit(self) -> None:
-        """Passes the lock on if a generator or child task still shares it. Idempotent."""
-        lock, self.lock = self.lock, None
+        """Passes the lock on if another section still shares it. Call it again after an interrupt."""
+        lock = self.lock
         if lock is None:
             return
-        lock._sections = [other for other in lock._sections if other.lock]
-        if lock._sections and self.taken:
-            lock._sections[0].taken.append(self.taken.pop())
+        with lock._mutex:
+            lock._sections = [other for other in lock._sections if other is not self]
+            lock._is_release_due |= lock in self.taken
+            if lock._sections and lock in self.taken:
+                self.has_passed_on = True
+                self.taken.remove(lock)
+            elif not lock._sections and lock._is_release_due:
+                lock._is_ending = True
+                self.taken[:] = [lock]
+            elif not lock._sections:  # The lock is from `acquire`, and its holder will release it.
+                lock._session.stop_work(lock)
+            self.lock = None
+
+    def is_callers(self) -> bool:
+        """Whether the calling thread and task have entered this section."""
+        return self.thread == _current_thread() and self.task is _current_task()
 
 
 _sections: contextvars.ContextVar[Tuple[Section[Any], ...]] = contextvars.ContextVar("distrilock", default=())
@@ -89,36 +121,106 @@ def is_used_by_context(lock: TrackedLock) -> bool:
     return any(section in lock._sections for section in _sections.get())
 
 
-def find_shared(scope: object, names: List[str], options: Message, reentrant: bool) -> Optional[BaseLock]:
+def share_explicitly(
+    section: Section[LockT], scope: object, lock_class: Type[LockT], within: object, names: List[str], options: Message
+) -> LockT:
+    """Starts a section under the lock that the caller has passed as `within`."""
+    if not isinstance(within, lock_class):
+        raise invalid(f"Invalid within={within!r}: expected a lock of this client.")
+    within.check()
+    subject = f"Invalid within: the {within.mode} lock on {_quoted(within.tokens)}"
+    if within._session._client._scope is not scope:
+        raise invalid(f"{subject} belongs to another client. Use the client that has acquired it.")
+    if not _covers(within, names, options):
+        raise invalid(f"{subject} does not cover the request for {_quoted(names)}. {_WIDEN_ADVICE}")
+    if not section.join(within, Role.INVITED):
+        within.check()
+        raise LockLostError(f'Lock "{within.name}" was already released.', "NOT_HELD")
+    return within
+
+
+def share_enclosing(
+    section: Section[LockT], scope: object, lock_class: Type[LockT], reentrant: bool, names: List[str], options: Message
+) -> Optional[LockT]:
     """
-    Returns the lock of an enclosing section that serves the request. Two locks that could be held together
-    need no `reentrant` for that, because sharing lets nothing run that they would have excluded.
+    Starts a section under an enclosing lock, or returns None if the request needs its own. Two locks that could be
+    held together need no `reentrant` and no proof, because sharing lets nothing run that they would have excluded.
     """
-    conflicts = _conflicts(options)
-    if conflicts is None:
-        return None
-    for lock, is_same_task in _enclosing(scope):
-        if lock.mode == "NL" or not conflicts <= _CONFLICTS[lock.mode] or not _has_names(lock, names, options):
+    for outer, lock in _enclosing(scope):
+        if lock.mode == "NL" or not _covers(lock, names, options):
             continue
-        if (reentrant and is_same_task) or (lock.mode not in conflicts and lock.held):
+        is_compatible = lock.mode not in (_conflicts(options) or ())
+        if outer.is_callers() and reentrant:
             lock.check()
-            return lock
+            role = Role.HOLDER
+        elif outer.is_callers() and is_compatible:
+            role = Role.HOLDER
+        elif is_compatible and isinstance(lock, lock_class) and _admits_unrelated(lock, options):
+            role = Role.UNRELATED
+        else:
+            continue
+        if section.join(cast(LockT, lock), role):
+            return cast(LockT, lock)
     return None
 
 
-def check_nesting(scope: object, names: List[str], options: Message) -> None:
+def _admits_unrelated(lock: BaseLock, options: Message) -> bool:
     """
-    Raises DEADLOCK if the request could wait for an enclosing lock. It does so even without contention, so
-    that the application's tests find the mistake.
+    Whether a task that may be unrelated can share `lock`. Without a block, nothing would keep that task from
+    releasing it. And the task can keep the lock after its owner has moved on. The server would still count the lock
+    as that owner's, and report a deadlock that does not exist.
     """
-    for lock, _ in _enclosing(scope):
-        if lock.held and _can_block(lock, names, options):
-            raise LockError(
-                f'Deadlock: this request could wait for the enclosing lock on "{lock.name}". Use '
-                "lock(reentrant=True) in the thread or task of a block that holds all the requested names or "
-                "slots, in the same or a stronger mode.",
-                "DEADLOCK",
-            )
+    return lock._has_block and lock._options.get("owner") in (None, options.get("owner"))
+
+
+def guard_wait(scope: object, names: List[str], options: Message, acquiring: Steps[T]) -> Steps[T]:
+    """
+    Runs `acquiring`, unless it could wait for a lock of the calling thread and task. That raises DEADLOCK even
+    without contention, so that the application's tests find the mistake. A request that only seems nested waits,
+    but a long wait logs a warning, and a timeout explains the likely cause.
+    """
+    blockers = [(outer, lock) for outer, lock in _enclosing(scope) if lock.held and _can_block(lock, names, options)]
+    if not blockers:
+        return (yield from acquiring)
+    for outer, lock in blockers:
+        if outer.is_callers():
+            advice = "To share it, use lock(reentrant=True)." if _covers(lock, names, options) else _WIDEN_ADVICE
+            text = f'Deadlock: this request could wait for the enclosing lock on "{lock.name}". {advice}'
+            raise LockError(text, "DEADLOCK")
+
+    def explain() -> Optional[str]:
+        return next((_describe(lock, names, options) for outer, lock in blockers if outer.lock and lock.held), None)
+
+    def warn() -> None:
+        if hint := explain():
+            logging.getLogger("distrilock").warning("%s", hint)
+
+    try:
+        return (yield from with_alarm(acquiring, clock.now() + WARNING_SECONDS, warn))
+    except LockBusyError as error:
+        hint = explain()
+        if hint is None or error.code != "TIMEOUT" or is_interrupt(error):
+            raise
+        raise LockBusyError(f"{sentence(str(error))} {hint}", "TIMEOUT", blockedBy=error.blocked_by) from None
+
+
+def _describe(lock: BaseLock, names: List[str], options: Message) -> str:
+    is_covered = _covers(lock, names, options)
+    advice = "To share the outer lock, pass it to lock() as within=lock." if is_covered else _WIDEN_ADVICE
+    return (
+        f"The request for {_quoted(names)} seems to be nested in the block that holds {_quoted(lock.tokens)}. "
+        f"If that block waits for the request, they wait for each other. {advice}"
+    )
+
+
+def _quoted(names: Iterable[str]) -> str:
+    return ", ".join(f'"{name}"' for name in names)
+
+
+def _covers(lock: BaseLock, names: List[str], options: Message) -> bool:
+    """Whether `lock` already provides everything that a request asks for."""
+    conflicts = _conflicts(options)
+    return conflicts is not None and conflicts <= _CONFLICTS[lock.mode] and _has_names(lock, names, options)
 
 
 def _has_names(lock: BaseLock, names: List[str], options: Message) -> bool:
@@ -154,18 +256,18 @@ def _conflicts(options: Message) -> Optional[Set[str]]:
     return _CONFLICTS.get(_ALIASES.get(mode, mode))
 
 
-def _enclosing(scope: object) -> List[Tuple[BaseLock, bool]]:
-    """Returns the locks of this context and thread, innermost first, and whether each is the calling task's."""
+def _enclosing(scope: object) -> List[Tuple[Section[Any], BaseLock]]:
+    """Returns the running sections of this context with their locks, innermost first."""
     return [
-        (lock, section.task is _current_task())
+        (section, lock)
         for section in _sections.get()
-        if (lock := section.lock) and section.thread == _current_thread()
+        if (lock := section.lock) and not lock._process.is_parent
         if lock._session._client._scope is scope and not lock._is_releasing
     ]
 
 
-def _current_thread() -> Tuple[int, int]:
-    return os.getpid(), threading.get_ident()
+def _current_thread() -> Tuple[Process, int]:
+    return current_process(), threading.get_ident()
 
 
 def _current_task() -> object:

@@ -82,8 +82,8 @@ def to_fields(**options: Any) -> Message:
         # The server rejects unknown fields, but it would accept `maxHold` and read it as milliseconds.
         if option in ("id", "op") or not option.islower():
             raise TypeError(f"Unknown option {option}.")
-        if option == "reentrant":
-            raise TypeError("Only lock() supports reentrant, because it needs a with block.")
+        if option in ("reentrant", "within"):
+            raise TypeError(f"Only lock() supports {option}, because it needs a with block.")
         if value is not None and first != "on":
             value = _to_ms(to_seconds(option, value)) if option in _SECONDS else value
             fields[first + "".join(map(str.title, others))] = value

@@ -32,6 +32,7 @@ from ._errors import (
     invalid, sentence, session_ended,
 )
 from ._options import add_prefix, remove_prefix, to_fields
+from ._process import current_process
 from ._waiting import Latch, Steps, io_threads, may_wait, start_threads
 
 PINGS_PER_GRACE = 10  # What is left of the grace period after a ping is the outage that the session survives.
@@ -161,6 +162,7 @@ class Session:
     """
 
     def __init__(self, client: SessionOwner) -> None:
+        self.process = current_process()
         self.opened = Latch()  # also opens if connecting fails
         self.tried = Latch()  # opens with `opened`, or once every server has failed
         self.hello: Message = {}  # the first hello response

@@ -8,7 +8,7 @@ import threading
 from typing import TYPE_CHECKING, Any, Callable, Generator, Iterator, List, Optional, Type, TypeVar, cast
 
 from . import _clock as clock
-from ._client import BaseClient, DEFAULT_SCOPE, FAILOVER_SECONDS, TERM_SECONDS_MIN, close_clients
+from ._client import BaseClient, DEFAULT_SCOPE, FAILOVER_SECONDS, TERM_SECONDS_MIN, close_clients, end_term
 from ._errors import LockBusyError, LockError, Message, ignoring
 from ._jobs import JobCall, JobContext, Schedule
 from ._lease import BaseLease, acquire_lease, find_lease
@@ -56,6 +56,8 @@ class Lock(BaseLock):
         """
         Releases the lock. Returns False if it had already been lost. Raises LockError if the server could not
         release it. The lock counts as not held in every case, and you can safely call this again.
+
+        While a block of another thread shares the lock, it stays held until all of its blocks have finished.
         """
         return run(self._release())
 
@@ -115,6 +117,7 @@ class Lease(BaseLease):
     """
     A lock that belongs to a secret `key`. It outlives this process, a server restart and a failover, and ends
     when it is released or its TTL runs out. A `with` block releases it, unless it is an attempt and the block fails.
+    In a forked child, this object behaves as if the lease had ended. Call `restore_lease` there.
 
     - `key`: the secret with which any client of the same subject renews or releases it. Do not log it.
     - `is_new`: whether the call that returned this object acquired it. False if the key already had it.
@@ -131,7 +134,7 @@ class Lease(BaseLease):
             return  # The retry needs the lease.
         with ignoring(*[LockError] if failure else []):
             if not self.release():
-                raise self._lost_error()
+                self._raise_lost()
 
     def renew(self, ttl: Optional[Duration] = None, *, at_least: Optional[Duration] = None) -> None:
         """
@@ -186,6 +189,8 @@ class Client(BaseClient[Lock]):
     Raises InvalidRequestError for an invalid address or duration.
     """
 
+    _lock_class = Lock
+
     def _lock_factory(self, options: Message) -> Type[Lock]:
         for option in CALLBACKS:
             value = options.get(option)
@@ -210,7 +215,10 @@ class Client(BaseClient[Lock]):
         for session in run(close_clients([self], is_used_by_thread)):
             session.join()
 
-    def lock(self, names: Names, *, reentrant: bool = False, **options: Unpack[AcquireOptions]) -> _Block:
+    def lock(
+        self, names: Names, *, reentrant: bool = False, within: Optional[Lock] = None,
+        **options: Unpack[AcquireOptions],
+    ) -> _Block:
         """
         Holds a lock for the duration of a `with` block. Several names are acquired atomically.
 
@@ -224,15 +232,20 @@ class Client(BaseClient[Lock]):
         that lock has all the names in the same or a stronger mode. The outer block releases it. A shared lock
         inside a shared lock does this without the option.
 
+        Another thread reuses a lock by passing it as `within`. Blocks that share a lock do not exclude each other,
+        and the last of them releases it. Raises InvalidRequestError if the lock is another client's or does not
+        cover the request, and LockLostError if it was released or lost.
+
         Also works as a decorator. Raises TypeError for a function that returns an awaitable or a generator,
         because its work would run after the release.
         """
-        return _Block(self._hold, (names, reentrant), dict(options))
+        return _Block(lambda: self._hold(Section(), names, reentrant, within, dict(options)), (), {})
 
-    def _hold(self, names: Names, reentrant: bool, **options: Any) -> Generator[Lock, None, None]:
-        section: Section[Lock] = Section()
+    def _hold(
+        self, section: Section[Lock], names: Names, reentrant: bool, within: Optional[Lock], options: Message
+    ) -> Generator[Lock, None, None]:
         try:
-            lock = run(self._enter(names, section, reentrant, **options))
+            lock = run(self._enter(names, section, reentrant, within, **options))
             yield lock
             section.exit()
             if not (section.taken and lock.release()):
@@ -269,7 +282,7 @@ class Client(BaseClient[Lock]):
         run(job.prepare(self._request, options))
         with contextlib.ExitStack() as stack:
             try:
-                lock = stack.enter_context(self.lock(name, reentrant=False, **options))
+                lock = stack.enter_context(self.lock(name, reentrant=False, within=None, **options))
             except LockBusyError as error:
                 if job.is_missed(error):
                     return False
@@ -313,7 +326,7 @@ class Client(BaseClient[Lock]):
 
         Raises LockBusyError if someone else still has the lock after `wait`, ConnectionError if the server or
         its store is unavailable, InvalidRequestError for an invalid name or option, and a LockError with the
-        code DEADLOCK if the request could wait for the lock of an enclosing block.
+        code DEADLOCK if the request could wait for the lock of an enclosing block in this thread.
         """
         taken: List[Lock] = []
         try:
@@ -429,8 +442,9 @@ class Client(BaseClient[Lock]):
                     section.enter(lock)
                     _require_sync("lead", work(lock))
                 except Exception:
-                    if not lock._is_lost():
+                    if not lock._is_lost() or lock._process.is_parent:
                         raise
+                end_term(lock)
             finally:
                 section.exit()
                 run(release_quietly(section.taken))
@@ -477,7 +491,9 @@ create_client = Client
 connect = _ConnectedClient
 
 
-def lock(names: Names, *, reentrant: bool = False, **options: Unpack[AcquireOptions]) -> _Block:
+def lock(
+    names: Names, *, reentrant: bool = False, within: Optional[Lock] = None, **options: Unpack[AcquireOptions]
+) -> _Block:
     """
     Like `Client.lock`, but uses a temporary connection. `wait` starts once connected.
 
@@ -486,10 +502,14 @@ def lock(names: Names, *, reentrant: bool = False, **options: Unpack[AcquireOpti
     """
 
     def hold() -> Generator[Lock, None, None]:
-        with connect() as client:
+        section: Section[Lock] = Section()
+        client = connect()
+        try:
             client._scope = DEFAULT_SCOPE
-            with client.lock(names, reentrant=reentrant, **options) as held:
-                yield held
+            yield from client._hold(section, names, reentrant, within, dict(options))
+        finally:
+            for session in run(close_clients(client._finished_clients(section), is_used_by_thread)):
+                session.join()
 
     return _Block(hold, (), {})
 

@@ -14,6 +14,7 @@ import threading
 import time
 from typing import Callable, Generator, Set, Tuple, TypeVar, cast
 
+from . import _clock as clock
 from ._errors import NoResponseError
 
 T = TypeVar("T")
@@ -72,6 +73,25 @@ def run(steps: Steps[T]) -> T:
 
 def sleep(seconds: float) -> Steps[None]:
     yield Latch(), max(seconds, 0)
+
+
+def with_alarm(steps: Steps[T], at: float, alarm: Callable[[], object]) -> Steps[T]:
+    """Runs an operation, and calls `alarm` once if the operation is still waiting at the time `at`."""
+    try:
+        while True:
+            latch, timeout = next(steps)
+            left = max(at - clock.now(), 0)
+            if timeout < 0 or timeout > left:
+                if (yield from latch.wait(left)):
+                    continue
+                alarm()
+                yield latch, (timeout if timeout < 0 else timeout - left)
+                return (yield from steps)
+            yield latch, timeout
+    except StopIteration as stop:
+        return cast(T, stop.value)
+    finally:
+        steps.close()
 
 
 def begin_exit() -> None:

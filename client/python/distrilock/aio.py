@@ -19,7 +19,7 @@ from typing import (
 )
 
 from . import _clock as clock
-from ._client import BaseClient, DEFAULT_SCOPE, FAILOVER_SECONDS, TERM_SECONDS_MIN, close_clients
+from ._client import BaseClient, DEFAULT_SCOPE, FAILOVER_SECONDS, TERM_SECONDS_MIN, close_clients, end_term
 from ._errors import LockBusyError, LockError, Message, ignoring
 from ._jobs import JobCall, JobContext, Schedule
 from ._lease import BaseLease, acquire_lease, find_lease
@@ -146,7 +146,7 @@ class Lease(BaseLease):
             return  # The retry needs the lease.
         with ignoring(*[LockError] if failure else []):
             if not await self.release():
-                raise self._lost_error()
+                self._raise_lost()
 
     async def renew(self, ttl: Optional[Duration] = None, *, at_least: Optional[Duration] = None) -> None:
         """Makes the lease expire `ttl` from now. See `distrilock.Lease.renew`."""
@@ -180,6 +180,8 @@ class Client(BaseClient[Lock]):
     Callbacks such as `on_lost` run on the event loop that acquired the lock, and may be coroutine functions.
     """
 
+    _lock_class = Lock
+
     def _lock_factory(self, options: Message) -> Callable[..., Lock]:
         for option in CALLBACKS:
             value = options.get(option)
@@ -197,27 +199,31 @@ class Client(BaseClient[Lock]):
         """Like `distrilock.Client.close`, and waits up to 10 s for the blocks and callbacks of other tasks."""
         await _run(close_clients([self], is_used_by_context))
 
-    def lock(self, names: Names, *, reentrant: bool = False, **options: Unpack[AcquireOptions]) -> _Block:
+    def lock(
+        self, names: Names, *, reentrant: bool = False, within: Optional[Lock] = None,
+        **options: Unpack[AcquireOptions],
+    ) -> _Block:
         """
         Holds a lock for the duration of an `async with` block or a decorated coroutine function. With
-        `reentrant`, reuses the lock of an enclosing block in the same task. Child tasks fail with DEADLOCK,
-        unless they could hold it beside their parent, as readers can.
+        `reentrant`, reuses the lock of an enclosing block in the same task. Another task, even a child, waits for
+        the lock unless it passes the lock as `within`, or both are readers. See `distrilock.Client.lock`.
         """
+        return _Block(lambda: self._hold(Section(), names, reentrant, within, dict(options)))
 
-        async def hold() -> AsyncIterator[Lock]:
-            section: Section[Lock] = Section()
-            try:
-                lock = await _run(self._enter(names, section, reentrant, **options))
-                yield lock
-                section.exit()
-                if not (section.taken and await lock.release()):
-                    lock.check()
-            except BaseException:
-                section.exit()
-                await _run(release_quietly(section.taken))
-                raise
-
-        return _Block(hold)
+    @contextlib.asynccontextmanager
+    async def _hold(
+        self, section: Section[Lock], names: Names, reentrant: bool, within: Optional[Lock], options: Message
+    ) -> AsyncIterator[Lock]:
+        try:
+            lock = await _run(self._enter(names, section, reentrant, within, **options))
+            yield lock
+            section.exit()
+            if not (section.taken and await lock.release()):
+                lock.check()
+        except BaseException:
+            section.exit()
+            await _run(release_quietly(section.taken))
+            raise
 
     async def acquire(self, names: Names, **options: Unpack[AcquireOptions]) -> Lock:
         """Acquires and returns a lock, for cases where an `async with` block does not fit."""
@@ -259,7 +265,7 @@ class Client(BaseClient[Lock]):
         await _run(job.prepare(self._request, options))
         async with contextlib.AsyncExitStack() as stack:
             try:
-                lock = await stack.enter_async_context(self.lock(name, reentrant=False, **options))
+                lock = await stack.enter_async_context(self.lock(name, reentrant=False, within=None, **options))
             except LockBusyError as error:
                 if job.is_missed(error):
                     return False
@@ -348,8 +354,9 @@ class Client(BaseClient[Lock]):
             await asyncio.gather(term, return_exceptions=True)
         finally:
             monitor.cancel()
-        if not lock._is_lost():
+        if not lock._is_lost() or lock._process.is_parent:
             term.result()
+        end_term(lock)
 
     async def leader(self, name: str) -> Optional[Message]:
         """Returns the current leader's `value`, `token`, `since` (Unix ms) and `client`, or None."""
@@ -382,14 +389,21 @@ create_client = Client
 connect = _ConnectedClient
 
 
-def lock(names: Names, *, reentrant: bool = False, **options: Unpack[AcquireOptions]) -> _Block:
+def lock(
+    names: Names, *, reentrant: bool = False, within: Optional[Lock] = None, **options: Unpack[AcquireOptions]
+) -> _Block:
     """Like `Client.lock`, but uses a temporary connection. `wait` starts once connected."""
 
+    @contextlib.asynccontextmanager
     async def hold() -> AsyncIterator[Lock]:
-        async with connect() as client:
+        section: Section[Lock] = Section()
+        client = await connect()
+        try:
             client._scope = DEFAULT_SCOPE
-            async with client.lock(names, reentrant=reentrant, **options) as held:
+            async with client._hold(section, names, reentrant, within, dict(options)) as held:
                 yield held
+        finally:
+            await _run(close_clients(client._finished_clients(section), is_used_by_context))
 
     return _Block(hold)
 
@@ -397,8 +411,8 @@ def lock(names: Names, *, reentrant: bool = False, **options: Unpack[AcquireOpti
 class _Block:
     """A single-use context manager that is also a decorator, which contextlib's is not in Python 3.9."""
 
-    def __init__(self, hold: Callable[[], AsyncIterator[Lock]]) -> None:
-        self._create = contextlib.asynccontextmanager(hold)
+    def __init__(self, create: Callable[[], contextlib.AbstractAsyncContextManager[Lock]]) -> None:
+        self._create = create
         self._entered: Optional[contextlib.AbstractAsyncContextManager[Lock]] = None
 
     async def __aenter__(self) -> Lock:

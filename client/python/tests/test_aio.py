@@ -107,8 +107,9 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
                     self.assertIs(await enter(reentrant=True), outer)
                     with self.assertRaisesRegex(distrilock.LockError, "Deadlock"):
                         await enter()
-                    with self.assertRaisesRegex(distrilock.LockError, "Deadlock"):
+                    with self.assertRaisesRegex(distrilock.LockBusyError, "seems to be nested"):
                         await asyncio.create_task(enter(reentrant=True))
+                    self.assertIs(await asyncio.create_task(enter(within=outer)), outer)
 
     async def test_cancelled_job_remains_due(self) -> None:
         async def work(*_: object) -> None:

@@ -1,0 +1,250 @@
+"""Tests requests that have the context of a block, but come from another task or thread [I-24]."""
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextvars
+import os
+import threading
+import unittest
+from typing import Any, Callable, List
+from unittest import mock
+
+import distrilock
+from distrilock import _nesting, aio
+from test_client import SERVERS, TIMEOUT, is_free, until_waiting
+
+HINT = 'request for "a" seems to be nested in the block that holds "a".*within=lock'
+
+
+class Sharer:
+    """A child task whose block runs until `finish` is called."""
+
+    def __init__(self, lock: Callable[..., Any], **options: Any) -> None:
+        self.entered: asyncio.Future[aio.Lock] = asyncio.Future()
+        self._may_finish = asyncio.Event()
+        self._task = asyncio.create_task(self._run(lock("a", wait=TIMEOUT, **options)))
+
+    async def _run(self, block: Any) -> None:
+        async with block as lock:
+            self.entered.set_result(lock)
+            await self._may_finish.wait()
+
+    async def start(self) -> Sharer:
+        await asyncio.wait([self.entered, self._task], return_when=asyncio.FIRST_COMPLETED)
+        if self._task.done():
+            self._task.result()
+        return self
+
+    async def finish(self) -> None:
+        self._may_finish.set()
+        await self._task
+
+
+class TaskNestingTest(unittest.IsolatedAsyncioTestCase):
+    async def asyncSetUp(self) -> None:
+        asyncio.get_running_loop().slow_callback_duration = TIMEOUT
+        self.client, self.other = await aio.connect(SERVERS[0]), distrilock.connect(SERVERS[0])
+        self.addAsyncCleanup(self.client.close)
+        self.addCleanup(self.other.close)
+
+    async def enter(self, names: Any = "a", **options: Any) -> aio.Lock:
+        async with self.client.lock(names, **options) as lock:
+            return lock
+
+    async def test_worker_that_a_block_has_started_waits_for_the_lock(self) -> None:
+        jobs: asyncio.Queue[str] = asyncio.Queue()
+        steps: List[str] = []
+
+        async def work() -> None:
+            async with self.client.lock(await jobs.get(), reentrant=True):
+                steps.append("worker")
+
+        async with self.client.lock("a"):
+            worker = asyncio.create_task(work())
+            jobs.put_nowait("a")
+            while not worker.done() and (await self.client.who("a"))["waitingCount"] == 0:
+                pass
+            steps.append("block")
+        await worker
+        self.assertEqual(steps, ["block", "worker"])
+
+    async def test_timeout_names_both_locks_and_the_remedy(self) -> None:
+        async with self.client.lock("a"):
+            for request in (self.client.acquire("a", wait=0.02), self.client.lease("a", ttl=60, wait=0.02)):
+                with self.assertRaisesRegex(distrilock.LockBusyError, HINT) as caught:
+                    await asyncio.create_task(request)
+                self.assertEqual((caught.exception.code, len(caught.exception.blocked_by)), ("TIMEOUT", 1))
+            with self.assertRaisesRegex(distrilock.LockBusyError, 'for "a", "b" seems.*holds "a".*all the names'):
+                await asyncio.create_task(self.enter(["a", "b"], wait=0.02))
+
+    async def test_long_wait_logs_one_warning_after_two_seconds(self) -> None:
+        with self.assertLogs("distrilock") as logs:
+            async with self.client.lock("a"):
+                children = [asyncio.create_task(self.enter(wait=wait)) for wait in (None, TIMEOUT)]
+                await asyncio.sleep(1)
+                self.assertEqual(logs.output, [])
+                await asyncio.sleep(3.2)
+            await asyncio.gather(*children)
+        self.assertEqual(len(logs.output), 2)
+        self.assertRegex(logs.output[0], HINT)
+
+    async def test_no_hint_once_the_block_has_finished(self) -> None:
+        with mock.patch("logging.Logger.warning") as warn, mock.patch.object(_nesting, "WARNING_SECONDS", 0.5):
+            async with self.client.lock("a") as lock:
+                sharer = await Sharer(self.client.lock, within=lock).start()
+                follow_up = asyncio.create_task(self.enter(wait=0.7))
+                await asyncio.sleep(0)
+            with self.assertRaises(distrilock.LockBusyError) as caught:
+                await follow_up
+        await sharer.finish()
+        self.assertEqual(("nested" in str(caught.exception), warn.call_count), (False, 0))
+
+    async def test_cancelled_request_that_seems_nested_leaves_the_queue(self) -> None:
+        async with self.client.lock("a"):
+            child = asyncio.create_task(self.enter())
+            await asyncio.to_thread(until_waiting, self.other, "a")
+            child.cancel()
+            await asyncio.to_thread(until_waiting, self.other, "a", 0)
+
+    async def test_siblings_share_a_lock_at_once_and_the_last_releases_it(self) -> None:
+        with mock.patch.dict(os.environ, DISTRILOCK_SERVER=SERVERS[0]):
+            for lock in (self.client.lock, aio.lock):
+                async with lock("a") as outer:
+                    first, second = [await Sharer(lock, within=outer).start() for _ in range(2)]
+                await first.finish()
+                self.assertTrue(outer.held)
+                self.assertFalse(is_free(self.other, "a"))
+                await second.finish()
+                self.assertTrue(is_free(self.other, "a"))
+                self.assertEqual(outer._session._client._is_closed, lock is aio.lock)
+
+    async def test_within_rejects_a_lock_that_cannot_serve_the_request(self) -> None:
+        async with self.client.lock(["a", "b"], mode="update") as outer, aio.connect(SERVERS[0]) as second:
+            self.assertIs(await self.enter("b", mode="shared", within=outer), outer)
+            for names, mode in (("a", "exclusive"), ("c", "shared"), (["a", "c"], "shared")):
+                with self.assertRaisesRegex(distrilock.InvalidRequestError, "does not cover"):
+                    await self.enter(names, mode=mode, within=outer)
+            with self.assertRaisesRegex(distrilock.InvalidRequestError, "another client"):
+                await self.enter("c", within=await second.acquire("c"))
+            with self.assertRaisesRegex(distrilock.InvalidRequestError, "expected a lock"):
+                await self.enter(within=True)
+            with self.assertRaisesRegex(TypeError, "Only lock"):
+                await self.client.acquire("d", within=outer)
+        with self.assertRaisesRegex(distrilock.LockLostError, "already released"):
+            await self.enter(mode="shared", within=outer)
+        broken = await self.client.acquire("a")
+        self.other.raw_request("break", name="a", token=broken.token, reason="test")
+        await broken.lost.wait()
+        with self.assertRaisesRegex(distrilock.LockLostError, "was lost"):
+            await self.enter(within=broken)
+
+    async def test_lock_from_acquire_stays_with_its_holder(self) -> None:
+        async def read_and_release() -> None:
+            async with self.client.lock("a", mode="shared") as inner:
+                await inner.release()
+
+        lock = await self.client.acquire("a", mode="shared")
+        async with self.client.lock("a", mode="shared", within=lock):
+            await asyncio.create_task(read_and_release())
+        self.assertTrue(lock.held)
+        await self.client.close()  # would wait and warn if the lock were still in use
+
+    async def test_release_takes_effect_when_the_last_sharer_has_finished(self) -> None:
+        lock = await self.client.acquire("a")
+        sharer = await Sharer(self.client.lock, within=lock).start()
+        await lock.release()
+        self.assertFalse(is_free(self.other, "a"))
+        await sharer.finish()
+        self.assertTrue(is_free(self.other, "a"))
+
+    async def test_reader_neither_releases_nor_converts_the_lock_of_another_reader(self) -> None:
+        async with self.client.lock("a", mode="shared") as outer:
+            sharer = await Sharer(self.client.lock, mode="shared").start()
+            with self.assertRaises(distrilock.LockBusyError):
+                await outer.convert("exclusive")
+            await outer.release()
+            self.assertFalse(is_free(self.other, "a"))
+            await sharer.finish()
+            self.assertFalse(is_free(self.other, "a"))
+        self.assertTrue(is_free(self.other, "a"))
+
+    async def test_reader_shares_no_lock_that_is_being_converted(self) -> None:
+        other_reader = self.other.acquire("a", mode="shared")
+        async with self.client.lock("a", mode="shared") as outer:
+            converted = asyncio.create_task(outer.convert("exclusive"))
+            with self.assertRaisesRegex(distrilock.LockBusyError, HINT):
+                await asyncio.create_task(self.enter(mode="shared", wait=0.05))
+            other_reader.release()
+            await converted
+            await outer.convert("shared")
+            self.assertIs(await asyncio.create_task(self.enter(mode="shared")), outer)
+
+    async def test_reader_shares_no_lock_of_another_owner_or_interface(self) -> None:
+        def read() -> distrilock.Lock:
+            with distrilock.lock("a", mode="shared") as lock:
+                return lock
+
+        async with self.client.lock("a", mode="shared", owner="job") as outer:
+            self.assertIsNot(await asyncio.create_task(self.enter(mode="shared")), outer)
+            self.assertIs(await asyncio.create_task(self.enter(mode="shared", owner="job")), outer)
+        with mock.patch.dict(os.environ, DISTRILOCK_SERVER=SERVERS[0]):
+            async with aio.lock("a", mode="shared"):
+                self.assertIsInstance(await asyncio.to_thread(read), distrilock.Lock)
+
+
+class ThreadNestingTest(unittest.TestCase):
+    def setUp(self) -> None:
+        self.client, self.other = distrilock.connect(SERVERS[0]), distrilock.connect(SERVERS[0])
+        self.pool = concurrent.futures.ThreadPoolExecutor(4)
+        self.addCleanup(self.client.close)
+        self.addCleanup(self.other.close)
+        self.addCleanup(self.pool.shutdown)
+
+    def submit(self, **options: Any) -> concurrent.futures.Future[distrilock.Lock]:
+        """Enters a block in another thread with the caller's context, as `asyncio.to_thread` does."""
+
+        def enter() -> distrilock.Lock:
+            with self.client.lock("a", **options) as lock:
+                return lock
+
+        return self.pool.submit(contextvars.copy_context().run, enter)
+
+    def test_thread_waits_unless_it_passes_the_lock(self) -> None:
+        with self.client.lock("a") as outer:
+            with self.assertRaisesRegex(distrilock.LockBusyError, HINT):
+                self.submit(reentrant=True, wait=0.02).result()
+            self.assertIs(self.submit(within=outer).result(), outer)
+            follow_up = self.submit()
+            until_waiting(self.other, "a")
+        self.assertGreater(follow_up.result().token, outer.token)
+
+    def test_reader_in_another_thread_passes_a_queued_writer(self) -> None:
+        with self.client.lock("a", mode="shared") as outer:
+            writer = self.pool.submit(self.other.acquire, "a")
+            until_waiting(self.other, "a")
+            self.assertIs(self.submit(mode="shared", wait=1).result(), outer)
+        writer.result().release()
+
+    def test_thread_cannot_join_a_lock_whose_release_has_begun(self) -> None:
+        sharers: List[concurrent.futures.Future[distrilock.Lock]] = []
+        entered = threading.Event()
+
+        def share() -> None:
+            with self.client.lock("a", within=outer):
+                entered.set()
+
+        def stop_work(lock: distrilock.Lock) -> None:  # the first step of a release
+            if not sharers:
+                sharers.append(self.pool.submit(share))
+                concurrent.futures.wait(sharers, TIMEOUT)
+            original(lock)
+
+        for release in (lambda lock: lock.release(), lambda lock: lock.__enter__().__exit__(None)):
+            sharers.clear()
+            outer = self.client.acquire("a")
+            original = outer._session.stop_work
+            with mock.patch.object(outer._session, "stop_work", stop_work):
+                release(outer)
+            self.assertRaises(distrilock.LockLostError, sharers[0].result)
+            self.assertFalse(entered.is_set())
