@@ -69,7 +69,8 @@ class Lock(BaseLock):
 
         Raises LockLostError if the lock was lost. After any other LockError you keep the old mode,
         but an unresponsive server may still apply the change later, updating `mode` and `token`. After
-        requesting a downgrade, always assume the weaker mode.
+        requesting a downgrade, always assume the weaker mode. Raises LockBusyError at once while another thread
+        shares the lock without having passed it as `within`.
         """
         run(self._convert(mode, wait))
 

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextlib
 import multiprocessing
 import os
@@ -11,10 +12,11 @@ import threading
 import traceback
 import unittest
 import warnings
-from typing import Any, Callable, List, Optional
+from typing import Any, Callable, List
+from unittest import mock
 
 import distrilock
-from distrilock import aio
+from distrilock import _process, aio
 from test_client import SERVERS, TIMEOUT, is_free, until_waiting
 
 LOST, FAILED = 76, 1  # the exit status of a child that has raised LockLostError, or something else
@@ -62,7 +64,7 @@ class ForkTest(unittest.TestCase):
             "attempt": lambda: self.client.lease("forked", ttl=600, key="job-1", attempt=0),
         }
 
-        def program() -> None:
+        def program(block: Callable[[], Any]) -> None:
             with block():
                 if self.fork():
                     sys.exit(0)
@@ -70,10 +72,10 @@ class ForkTest(unittest.TestCase):
                     return
                 self.assertFalse(is_free(self.other, "forked"))
 
-        for name, block in blocks.items():  # noqa: B007
+        for name, block in blocks.items():
             with self.subTest(name):
                 self.statuses.clear()
-                self.run_forking(program)
+                self.run_forking(lambda: program(block))
                 self.assertEqual(self.statuses, [0, LOST])
                 self.assertTrue(is_free(self.other, "forked"))
 
@@ -127,6 +129,30 @@ class ForkTest(unittest.TestCase):
         self.run_forking(lambda: self.client.lease("forked", ttl=600).release())
         self.assertEqual(self.statuses, [LOST])
 
+    def test_child_does_not_finish_a_release_that_its_parent_has_begun(self) -> None:
+        lease, find_session = self.client.lease("forked", ttl=600), self.client._any_session
+        were_free: List[bool] = []
+
+        def fork_first() -> Any:  # as a signal handler might
+            if not self.fork():
+                were_free.append(is_free(self.other, "forked"))
+            return (yield from find_session())
+
+        with mock.patch.object(self.client, "_any_session", fork_first):
+            self.run_forking(lease.release)
+        self.assertEqual((self.statuses, were_free), ([0], [False]))
+
+    def test_child_leaves_a_block_while_another_thread_was_joining_its_lock(self) -> None:
+        def program() -> None:
+            with concurrent.futures.ThreadPoolExecutor(1) as thread, self.client.lock("forked") as lock:
+                thread.submit(lock._sections_mutex.acquire).result()
+                if self.fork():
+                    sys.exit(0)
+                thread.submit(lock._sections_mutex.release).result()
+
+        self.run_forking(program)
+        self.assertEqual(self.statuses, [0])
+
     def test_child_records_no_result_for_a_job_and_keeps_its_exit_status(self) -> None:
         def work(*_: object) -> None:
             for status in (0, 3):
@@ -142,7 +168,7 @@ class ForkTest(unittest.TestCase):
         self.assertEqual((self.statuses, [run["outcome"] for run in job["runs"]]), ([0, 3, LOST], ["failed"]))
 
     def test_child_of_a_leader_does_not_campaign(self) -> None:
-        leaders: List[Optional[Any]] = []
+        leaders: List[bool] = []
 
         def work(lock: distrilock.Lock) -> None:
             if self.fork():
@@ -154,6 +180,18 @@ class ForkTest(unittest.TestCase):
 
         self.run_forking(lambda: self.client.lead("forked", work))
         self.assertEqual((self.statuses, leaders), ([FAILED, LOST], [True]))
+
+    def test_child_of_an_asyncio_leader_does_not_campaign(self) -> None:
+        async def lead() -> None:
+            async with aio.connect(SERVERS[0]) as client:
+                await asyncio.wait_for(client.lead("forked", work), TIMEOUT)
+
+        async def work(lock: aio.Lock) -> None:
+            # A real child would share the event loop's descriptors with this process.
+            lock._process = _process.Process()
+
+        with self.assertRaisesRegex(distrilock.LockLostError, "parent process"):
+            asyncio.run(lead())
 
     def test_child_cannot_share_the_lock_of_its_parent(self) -> None:
         def program() -> None:

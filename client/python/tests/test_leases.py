@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import itertools
 import os
 import socket
 import tempfile
@@ -11,7 +12,7 @@ from typing import Any
 from unittest import mock
 
 import distrilock
-from distrilock import aio
+from distrilock import _clock, aio
 from test_client import CA, GUARDED, RELAY, SERVERS, TIMEOUT, command, is_free, until_waiting
 
 NOWHERE = "distrilock://127.0.0.1:1"
@@ -25,6 +26,15 @@ class LeaseTest(unittest.TestCase):
         client = distrilock.create_client(servers, **options)
         self.addCleanup(client.close)
         return client
+
+    def test_interrupt_after_a_late_grant_releases_only_the_lease_of_a_generated_key(self) -> None:
+        slow_clock = mock.Mock(wraps=_clock, now=itertools.count(step=100).__next__)
+        for name, key in (("late/chosen", "job-1"), ("late/generated", None)):
+            with mock.patch("distrilock._lease.clock", slow_clock):
+                with mock.patch.object(distrilock.Lease, "_renew", side_effect=KeyboardInterrupt):
+                    self.assertRaises(KeyboardInterrupt, self.client.lease, name, ttl=60, key=key)
+        self.other.acquire("late/generated", wait=TIMEOUT)
+        self.assertFalse(is_free(self.other, "late/chosen"))
 
     def test_client_is_created_without_io_and_only_its_calls_fail(self) -> None:
         with mock.patch.object(socket, "socket", side_effect=AssertionError("opened a socket")):

@@ -7,11 +7,11 @@ import contextvars
 import os
 import threading
 import unittest
-from typing import Any, Callable, List
+from typing import Any, Callable, List, Optional
 from unittest import mock
 
 import distrilock
-from distrilock import _nesting, aio
+from distrilock import _clock, _nesting, _waiting, aio
 from test_client import SERVERS, TIMEOUT, is_free, until_waiting
 
 HINT = 'request for "a" seems to be nested in the block that holds "a".*within=lock'
@@ -226,25 +226,29 @@ class ThreadNestingTest(unittest.TestCase):
             self.assertIs(self.submit(mode="shared", wait=1).result(), outer)
         writer.result().release()
 
-    def test_thread_cannot_join_a_lock_whose_release_has_begun(self) -> None:
-        sharers: List[concurrent.futures.Future[distrilock.Lock]] = []
-        entered = threading.Event()
+    def test_thread_cannot_join_a_lock_whose_release_is_decided(self) -> None:
+        refusals: List[Optional[BaseException]] = []
 
-        def share() -> None:
-            with self.client.lock("a", within=outer):
-                entered.set()
+        def after_joining(lock: distrilock.Lock, step: Callable[..., Any]) -> Callable[..., Any]:
+            """Makes another thread try to share the lock just before a step of its release."""
 
-        def stop_work(lock: distrilock.Lock) -> None:  # the first step of a release
-            if not sharers:
-                sharers.append(self.pool.submit(share))
-                concurrent.futures.wait(sharers, TIMEOUT)
-            original(lock)
+            def run(*args: Any) -> Any:
+                if threading.current_thread() is threading.main_thread():
+                    refusals.append(self.submit(within=lock).exception())
+                return step(*args)
 
-        for release in (lambda lock: lock.release(), lambda lock: lock.__enter__().__exit__(None)):
-            sharers.clear()
-            outer = self.client.acquire("a")
-            original = outer._session.stop_work
-            with mock.patch.object(outer._session, "stop_work", stop_work):
-                release(outer)
-            self.assertRaises(distrilock.LockLostError, sharers[0].result)
-            self.assertFalse(entered.is_set())
+            return run
+
+        lock = self.client.acquire("a")
+        with mock.patch.object(lock._session, "stop_work", after_joining(lock, lock._session.stop_work)):
+            lock.release()
+        lock = self.client.acquire("a")
+        with mock.patch.object(lock, "release", after_joining(lock, lock.release)), lock:
+            pass
+        self.assertEqual([type(error) for error in refusals], [distrilock.LockLostError] * 2)
+
+    def test_warning_does_not_extend_a_timeout(self) -> None:
+        alarm = mock.Mock()
+        steps = _waiting.with_alarm(_waiting.sleep(60), _clock.now() + 10, alarm)
+        self.assertAlmostEqual(sum(timeout for _, timeout in steps), 60)
+        alarm.assert_called_once()

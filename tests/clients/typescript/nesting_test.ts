@@ -288,6 +288,8 @@ test("[I-24] a reader cannot become a writer beside a reader that shares its loc
   await client.request("a", SHARED, async (outer) => {
     const sharer = start(client, "a", SHARED);
     await rejects(outer.convert("EX"), LockBusyError);
+    // A resumed session may have to repeat the current mode.
+    await outer.convert("shared");
     await sharer.finish();
     await client.request("a", { ...SHARED, within: outer }, (lock) => lock.convert("EX"));
   });

@@ -8,7 +8,7 @@ import { inspect } from "node:util";
 import { LockBusyError, LockError, LockLostError } from "../../../client/typescript/errors.ts";
 import type { Lock } from "../../../client/typescript/lock.ts";
 import type { Party } from "../../../client/protocol/messages.ts";
-import { openClient, openLock, settle, stateOf } from "./scripted_server.ts";
+import { grantedLock, openClient, openLock, settle, stateOf } from "./scripted_server.ts";
 
 Deno.test("Lock.release is idempotent and sends one request", async () => {
   const { server, lock } = await openLock();
@@ -461,3 +461,17 @@ for (const isHeld of [true, false]) {
     equal(await verifying, isHeld);
   });
 }
+
+Deno.test("[P-18] Lock is released after its validity has expired, even if a sharer hangs", async () => {
+  const opened = await openClient({}, ["distrilock://one"], { validFor: 9_000 });
+  const { client, server, clock } = opened;
+  const within = await grantedLock(opened, "a");
+  const mayFinish = Promise.withResolvers<void>();
+  const sharer = client.request("a", { within }, () => mayFinish.promise);
+
+  await clock.advance(11_000);
+
+  ok(server.received.some(({ op }) => op === "release"));
+  mayFinish.resolve();
+  await rejects(sharer, LockLostError);
+});
