@@ -260,24 +260,28 @@ scenario(
   },
 );
 
-scenario("a nested request that could hang fails without contention", { needs: "nesting" }, async (stage) => {
-  const { driver, rival } = await stage.start();
-  const pairs = [
-    [{}, {}],
-    [{}, { mode: "shared" }],
-    [{ mode: "shared" }, {}],
-    [{ slots: 2 }, { slots: 2 }],
-    [{ via: "once" }, {}],
-    [{ via: "lead" }, {}],
-  ];
-  for (const [index, [outer, inner]] of pairs.entries()) {
-    const name = `name-${index}`;
-    const block = await driver.enter(name, { ...outer, inner: { name, ...inner } });
-    driver.proceed(block);
-    await block.fails("deadlock");
-    await rival.acquire(name, PROMPTLY);
-  }
-});
+scenario(
+  "a nested request that could hang fails without contention",
+  { needs: "deadlocks" },
+  async (stage) => {
+    const { driver, rival } = await stage.start();
+    const pairs = [
+      [{}, {}],
+      [{}, { mode: "shared" }],
+      [{ mode: "shared" }, {}],
+      [{ slots: 2 }, { slots: 2 }],
+      [{ via: "once" }, {}],
+      [{ via: "lead" }, {}],
+    ];
+    for (const [index, [outer, inner]] of pairs.entries()) {
+      const name = `name-${index}`;
+      const block = await driver.enter(name, { ...outer, inner: { name, ...inner } });
+      driver.proceed(block);
+      await block.fails("deadlock");
+      await rival.acquire(name, PROMPTLY);
+    }
+  },
+);
 
 scenario("a nested request that cannot hang is sent to the server", { needs: "nesting" }, async (stage) => {
   const { driver } = await stage.start();
@@ -548,6 +552,43 @@ scenario("acquiring a lease with the caller's key is idempotent", { needs: "leas
   equal((await lease("the-key-of-the-first-job").succeeds()).token, token);
   await lease("the-key-of-the-second-job").fails("busy");
 });
+
+/** Makes the driver cancel a request for a lease on "a" that the server has already granted. */
+async function cancelGrantedLease(stage: Stage, key: string | undefined): Promise<Client> {
+  const { driver, rival, relay } = await stage.startWithRelay();
+  const blocker = await rival.acquire("a");
+  const request = driver.send("lease", { name: "a", ttlMs: LONG_TTL_MS, key });
+  await untilWaiting(rival, "a", 1);
+  const deliverResponses = relay.delayResponses();
+  await blocker.release();
+  await untilWaiting(rival, "a", 0);
+  if (key) await rival.restoreLease("a", key);
+  driver.cancel(request);
+  await request.fails("cancelled");
+  deliverResponses();
+  // After one round trip the driver has read the grant, and after two the server has read any release.
+  await driver.hold("b");
+  await driver.hold("c");
+  return rival;
+}
+
+scenario(
+  "[I-1] a cancelled request keeps the lease of the caller's key, which another process is using",
+  { needs: "leases" },
+  async (stage) => {
+    const rival = await cancelGrantedLease(stage, "the-key-of-the-job");
+    equal(await rival.tryAcquire("a"), null);
+  },
+);
+
+scenario(
+  "[I-4] a cancelled request releases the lease of a generated key",
+  { needs: "leases" },
+  async (stage) => {
+    const rival = await cancelGrantedLease(stage, undefined);
+    await rival.acquire("a", PROMPTLY);
+  },
+);
 
 scenario(
   "[P-148] only a generated key releases its lease without the token",
