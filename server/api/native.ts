@@ -189,7 +189,6 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   }
 
   disconnect(reason?: string): void {
-    this.#channel.presence?.[Symbol.dispose]();
     this.#isClosed = true;
     this.#session = undefined;
     this.#leases?.close();

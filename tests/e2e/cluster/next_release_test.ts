@@ -4,12 +4,12 @@ import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { cpSync } from "node:fs";
 import { fileURLToPath, pathToFileURL } from "node:url";
 import { connect, openDirectory } from "../../../mod.ts";
-import { runCommand } from "../../support/daemon/command.ts";
+import { runCommand, startCommand } from "../../support/daemon/command.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../../support/daemon/daemon.ts";
 import { helperDirectory } from "../../support/daemon/helper_daemons.ts";
 import { RestPeer } from "../../support/daemon/rest_peer.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd/etcd_cluster.ts";
-import { eventually } from "../../support/eventually.ts";
+import { eventually, within } from "../../support/eventually.ts";
 import { FakeNfs, FakeTerm } from "../../support/faults/fake_nfs.ts";
 
 const ROOT = fileURLToPath(new URL("../../../", import.meta.url));
@@ -95,7 +95,9 @@ for (const store of ["a directory", "etcd"]) {
       match(await refusalOf(old), NEWER);
     } else {
       const ports = ["--address=127.0.0.1:0", "--http-address=off"];
-      match((await runCommand("", ["serve", "--directory", directory.path, ...ports])).errors, NEWER);
+      await using server = startCommand("", ["serve", "--directory", directory.path, ...ports]);
+      await within("the old release exits", server.status);
+      match(server.errors, NEWER);
     }
     const storeFlags = etcd ? flags : ["--directory", directory.path];
     match((await runCommand("", ["repair", "--rolled-back", ...storeFlags])).errors, NEWER);

@@ -1,5 +1,6 @@
 // `openDirectory` and its helper daemon, alongside regular daemons and other processes on the same directory.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { Buffer } from "node:buffer";
 import { existsSync } from "node:fs";
 import { mock } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -14,6 +15,7 @@ import {
 } from "../../../mod.ts";
 import { encodeJson } from "../../../server/cluster/wire.ts";
 import { readActive } from "../../../server/store/directory/local/active.ts";
+import { PresenceProbe } from "../../../server/store/directory/local/presence.ts";
 import { testAccessKey, writeAccessKeys } from "../../support/daemon/access_keys.ts";
 import { commandArgv } from "../../support/daemon/command.ts";
 import { startDaemon, startDaemonProcess } from "../../support/daemon/daemon.ts";
@@ -265,6 +267,35 @@ Deno.test("the peer port refuses a client without the key from the directory", a
     await connection.write(encodeJson({ kind: "client", key: presented, isLocal: true }));
     equal(await connection.read(new Uint8Array(8)), responseBytes);
   }
+});
+
+/** Connects as `openDirectory` does, and chooses the connection's id. */
+async function connectLocally(directory: string, id: string): Promise<Deno.TcpConn> {
+  const { port, key } = readActive(directory)!;
+  const connection = await Deno.connect({ hostname: "127.0.0.1", port });
+  await connection.write(encodeJson({ kind: "client", key, isLocal: true, id }));
+  await connection.read(new Uint8Array(1));
+  return connection;
+}
+
+Deno.test("[P-160] a connection counts as closed as soon as its session has left it", async () => {
+  await using daemon = await startDaemon({ requires: "one server" });
+  using connection = await connectLocally(daemon.directory, "id");
+  using probe = new PresenceProbe(daemon.directory, "id");
+  ok(probe.isPresent());
+
+  await connection.write(Buffer.from('{"id":1,"op":"hello","version":0}\n'));
+  await connection.read(new Uint8Array(1_024));
+  equal(probe.isPresent(), false, "the socket is still open");
+  equal(probe.isPresent(), false, "the result is final");
+  equal(new PresenceProbe(daemon.directory, "unknown").isPresent(), false);
+});
+
+Deno.test("a connection's id cannot name a file of its choice", async () => {
+  await using daemon = await startDaemon({ requires: "one server" });
+  Deno.mkdirSync(`${daemon.directory}/.distrilock/daemon-folder`);
+  using _connection = await connectLocally(daemon.directory, "folder/../../escaped");
+  equal(existsSync(`${daemon.directory}/escaped`), false);
 });
 
 Deno.test("[I-19] closing a directory leaks no lock or file descriptor", async () => {

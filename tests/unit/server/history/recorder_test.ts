@@ -120,3 +120,14 @@ for (const [isDeposed, state] of [[false, "stopped"], [true, "crashed"]] as cons
     deepEqual([fixture.periodEnds, fixture.entries().length], [[state], isDeposed ? 0 : 2_500]);
   });
 }
+
+Deno.test("[P-134] a period is crashed if the storage stalls while the daemon is stopping", () => {
+  using fixture = openFixture({ isStalled: true });
+  fixture.recorder.finish();
+  for (let batches = 0; batches < 10; batches++) {
+    fixture.lock("a");
+    fixture.recorder.catchUp();
+  }
+  fixture.recorder.close();
+  deepEqual(fixture.periodEnds, ["crashed"]);
+});

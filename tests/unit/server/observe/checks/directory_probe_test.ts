@@ -5,6 +5,7 @@
  * @module
  */
 import { deepEqual, equal, match, throws } from "node:assert/strict";
+import { mock } from "node:test";
 import { ERRNO } from "../../../../../ffi/errno.ts";
 import { type FileCalls, LOCK_READ, LOCK_UNLOCK } from "../../../../../ffi/file_calls.ts";
 import { Libc, readStatfs } from "../../../../../ffi/libc.ts";
@@ -243,4 +244,18 @@ Deno.test("checkDirectoryAtStartup only warns about a full disk, so that a daemo
     mode === "create-new" ? -ERRNO.ENOSPC : libc.open(path, mode);
   checkDirectoryAtStartup({ ...checkOptions, calls: stubbed(libc, { open }), log, force: false });
   deepEqual(lines.map((line) => JSON.parse(line).text), ["cannot create a file: ENOSPC"]);
+});
+
+Deno.test("[I-1] checkDirectory fails if the lock that elects a daemon excludes nobody", () => {
+  using directory = temporaryDirectory();
+  using libc = Libc.open();
+  const { mock: tryLock } = mock.method(Deno.FsFile.prototype, "tryLockSync", () => true);
+  try {
+    for (const variant of [{}, { hasLockFiles: false }, { calls: undefined }]) {
+      equal(verdicts(checkDirectory({ ...options(libc, directory.path), ...variant })).election, "fail");
+    }
+  } finally {
+    tryLock.restore();
+  }
+  deepEqual([...Deno.readDirSync(directory.path)], []);
 });
