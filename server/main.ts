@@ -54,7 +54,7 @@ Run it again on the same DIR to add clients, renew the certificates, change the 
     {
       name: "revoke-old-keys",
       value: "NAME,…",
-      help: "Revoke all access keys of these clients but the newest",
+      help: "Revoke the previous access keys of these clients",
     },
   ],
   examples: [

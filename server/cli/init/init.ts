@@ -21,7 +21,7 @@ import { isSystemError } from "../../runtime/system_error.ts";
 import { newAccessKey, parseAccessKeys, SUBJECT } from "../../auth/access_keys.ts";
 import { accessKeyLine } from "../access_key.ts";
 import { kubernetesSecrets, kubernetesValues } from "./kubernetes.ts";
-import { replaceAccessKey, replaceCa, revokeOldKeys, signingCa } from "./rotation.ts";
+import { recordAccessKey, replaceAccessKey, replaceCa, revokeOldKeys, signingCa } from "./rotation.ts";
 import { Directory } from "./directory.ts";
 import installer from "./install.sh" with { type: "text" };
 import {
@@ -108,26 +108,31 @@ function update(directory: Directory, previous: Topology | undefined, args: Pars
 }
 
 function updateClients(directory: Directory, topology: Topology, args: ParsedArgs): void {
-  const namesIn = (option: string) => args.text(option)?.split(",").map((name) => name.trim()) ?? [];
   if (!directory.has(clientFile(ADMIN))) addClient(directory, topology, ADMIN, ADMIN_RULES);
   if (!directory.has(clientFile(STATUS))) addClient(directory, topology, STATUS, STATUS_RULES);
   const rules = args.texts("allow");
   if (rules.length > 0 && !args.text("clients")) throw new UsageError("Option --allow requires --clients.");
-  for (const name of namesIn("clients")) {
+  for (const name of namesIn(args, "clients")) {
     addClient(directory, topology, name, rules.length > 0 ? rules : CLIENT_RULES);
   }
-  const existing = (name: string) => {
-    if (clientNames(directory).includes(name)) return readClient(directory, name);
+  for (const name of [...namesIn(args, "new-key"), ...namesIn(args, "revoke-old-keys")]) {
+    if (clientNames(directory).includes(name)) continue;
     throw new UsageError(`Client "${name}" does not exist: there is no ${directory.path(clientFile(name))}.`);
-  };
-  for (const name of namesIn("new-key")) {
-    const client = existing(name);
+  }
+  for (const name of namesIn(args, "new-key")) {
+    const client = readClient(directory, name);
     directory.write(
       clientFile(name),
       toJson({ ...client, accessKey: replaceAccessKey(directory, name, client) }),
     );
   }
-  for (const name of namesIn("revoke-old-keys")) revokeOldKeys(directory, name, existing(name));
+  for (const name of namesIn(args, "revoke-old-keys")) {
+    revokeOldKeys(directory, name, readClients(directory));
+  }
+}
+
+function namesIn(args: ParsedArgs, option: string): string[] {
+  return args.text(option)?.split(",").map((name) => name.trim()) ?? [];
 }
 
 function parseTopology(text: string): Topology {
@@ -174,6 +179,7 @@ function addClient(
   }
   const accessKey = newAccessKey();
   const line = accessKeyLine(accessKey, [name, ...rules]);
+  recordAccessKey(directory, name, accessKey);
   directory.write("access-keys", `${directory.read("access-keys").trimEnd()}\n${line}`);
   directory.write(
     file,
@@ -202,7 +208,7 @@ function writeManifests(directory: Directory, topology: Topology): void {
     certificate: directory.read(serverFile(PODS, "cert.pem")),
     key: directory.read(serverFile(PODS, "key.pem")),
     accessKeys: directory.read("access-keys"),
-    clients: new Map(clientNames(directory).map((name) => [name, readClient(directory, name)])),
+    clients: readClients(directory),
   });
   directory.write(SECRETS_FILE, toJson(secrets));
   directory.write(VALUES_FILE, toJson(kubernetesValues(topology.kubernetes!, topology)));
@@ -241,14 +247,19 @@ function nextSteps(directory: Directory, previous: Topology | undefined, topolog
 
 /** Says that a replacement is not complete, because the old credentials still work. */
 function remainingSteps(args: ParsedArgs): string {
-  const [step, clients] = [args.text("replace-ca"), args.text("new-key")];
+  const step = args.text("replace-ca");
+  const revoked = namesIn(args, "revoke-old-keys");
+  const clients = namesIn(args, "new-key").filter((name) => !revoked.includes(name)).join();
   const next = [
     ...step === "trust" ? ["--replace-ca switch"] : [],
     ...step === "switch" ? ["--replace-ca retire"] : [],
     ...clients ? [`--revoke-old-keys ${clients}`] : [],
   ].join(" ");
-  return next &&
-    `\nThe old credentials still work. Update every server and client, then run init with ${next}.\n`;
+  const revocation = revoked.length > 0
+    ? "\nThe revoked keys work until you have updated every server.\n"
+    : "";
+  if (!next) return revocation;
+  return `${revocation}\nThe old credentials still work. Update every server and client, then run init with ${next}.\n`;
 }
 
 /** Commands by heading. */
@@ -330,6 +341,10 @@ function clientNames(directory: Directory): string[] {
   return directory.list("clients").filter((file) => file.endsWith(".json")).map((file) =>
     basename(file, ".json")
   ).sort();
+}
+
+function readClients(directory: Directory): Map<string, ClientConfig> {
+  return new Map(clientNames(directory).map((name) => [name, readClient(directory, name)]));
 }
 
 function readClient(directory: Directory, name: string): ClientConfig {

@@ -1,5 +1,5 @@
 // `distrilock init`, and the files that it writes. setups_test.ts runs the install scripts.
-import { deepEqual, equal, match, notEqual, ok, rejects } from "node:assert/strict";
+import { deepEqual, doesNotMatch, equal, match, notEqual, ok, rejects } from "node:assert/strict";
 import { X509Certificate } from "node:crypto";
 import { existsSync, globSync } from "node:fs";
 import { fileURLToPath } from "node:url";
@@ -127,6 +127,76 @@ Deno.test("init keeps every key when it renews certificates and replaces a serve
   match(await init(path, "--new-key=app"), /still work.* --revoke-old-keys app/);
 });
 
+function clientOf(path: string, name: string): { accessKey: string; ca: string } {
+  return JSON.parse(Deno.readTextFileSync(`${path}/clients/${name}.json`));
+}
+
+/** Creates the clients `api` and `worker`, and gives both the subject `api`, so that they can share leases. */
+async function initWithSharedSubject(path: string): Promise<void> {
+  await init(path, "--servers=localhost", "--clients=api,worker");
+  const file = `${path}/access-keys`;
+  Deno.writeTextFileSync(file, Deno.readTextFileSync(file).replace(/^worker /m, "api "));
+}
+
+for (const [revoked, other] of [["worker", "api"], ["api", "worker"]] as const) {
+  Deno.test(`init revokes only the old keys of ${revoked}, which shares a subject with ${other}`, async () => {
+    using directory = temporaryDirectory();
+    const { path } = directory;
+    await initWithSharedSubject(path);
+    const [leaked, othersOld] = [clientOf(path, revoked), clientOf(path, other)];
+    await init(path, "--new-key=api,worker");
+    const intermediate = clientOf(path, revoked);
+    await init(path, `--new-key=${revoked}`);
+    await using daemon = await serve(path);
+    const tryKey = ({ accessKey, ca }: typeof leaked) =>
+      connect(daemon.tlsUrl, { accessKey, ca }).then(
+        (client) => client.close().then(() => "works"),
+        (error) => error.code,
+      );
+    equal(await tryKey(leaked), "works");
+
+    const output = await init(path, `--revoke-old-keys=${revoked}`);
+    await eventually("the keys are reloaded", () => daemon.log.some(({ part }) => part === "access-keys"));
+    const clients = [leaked, intermediate, clientOf(path, revoked), othersOld, clientOf(path, other)];
+    const results = await Promise.all(clients.map(tryKey));
+    deepEqual(results, ["UNAUTHENTICATED", "UNAUTHENTICATED", "works", "works", "works"]);
+    match(output, /revoked keys work until you have updated every server/);
+  });
+}
+
+Deno.test("init refuses a revocation that would revoke nothing, or another client's current key", async () => {
+  using directory = temporaryDirectory();
+  const { path } = directory;
+  await initWithSharedSubject(path);
+  const refuses = async (names: string, message: RegExp) => {
+    const before = filesIn(path);
+    const { code, errors } = await runCommand("", ["init", path, `--revoke-old-keys=${names}`]);
+    match(errors, message);
+    equal(code, 64);
+    deepEqual(filesIn(path), before);
+  };
+  await refuses("worker", /"worker" has no old keys/);
+  Deno.copyFileSync(`${path}/clients/worker.json`, `${path}/clients/copy.json`);
+  await init(path, "--new-key=worker");
+  await refuses("worker", /client "copy" still uses one/);
+  await init(path, "--new-key=copy");
+  await refuses("copy,api", /"api" has no old keys/);
+  await init(path, "--revoke-old-keys=copy");
+  await refuses("worker", /"worker" has no old keys/);
+});
+
+Deno.test("init revokes the key of a client whose file was deleted and created again", async () => {
+  using directory = temporaryDirectory();
+  const { path } = directory;
+  await init(path, "--servers=a", "--clients=app");
+  const lost = accessKeyDigest(clientOf(path, "app").accessKey).toString("hex");
+  Deno.removeSync(`${path}/clients/app.json`);
+  await init(path, "--clients=app");
+  await init(path, "--revoke-old-keys=app");
+  equal(filesIn(path)["access-keys"]!.includes(lost), false);
+  doesNotMatch(await init(path, "--new-key=app", "--revoke-old-keys=app"), /run init with/);
+});
+
 Deno.test("init replaces the CA only in order, and gives a returning server a new key", async () => {
   using directory = temporaryDirectory();
   const { path } = directory;
@@ -135,10 +205,10 @@ Deno.test("init replaces the CA only in order, and gives a returning server a ne
   await init(path, "--servers=a,b,d");
   const before = filesIn(path);
   const codes = [];
-  for (const name of ["switch", "trust", "trust", "retire", "switch", "trust", "retire"]) {
+  for (const name of ["retire", "switch", "trust", "trust", "retire", "switch", "trust", "retire"]) {
     codes.push(await step(name));
   }
-  deepEqual(codes, [64, 0, 0, 64, 0, 64, 0]);
+  deepEqual(codes, [64, 64, 0, 0, 64, 0, 64, 0]);
   await init(path, "--servers=a,b,c");
   const after = filesIn(path);
   for (const name of ["ca.key", "servers/a/key.pem", "servers/c/key.pem"]) {
