@@ -68,8 +68,9 @@ async function breakMatching(args: ParsedArgs): Promise<number> {
     printMessage("No locks were broken.");
     return EXIT_CODES.nothing;
   }
-  await printResult(args, await withClient(args, (client) => breakAll(client, holders, reason)));
-  return EXIT_CODES.ok;
+  const broken = await withClient(args, (client) => breakAll(client, holders, reason));
+  await printResult(args, broken);
+  return broken.length > 0 ? EXIT_CODES.ok : EXIT_CODES.nothing;
 }
 
 /** Asks a question on the terminal. The end of the input means no. */

@@ -36,13 +36,14 @@ export async function jobs(args: ParsedArgs): Promise<number> {
     const found = await client.jobs({ name });
     const [first] = found;
     if (name !== undefined && !first) return notFound(name);
+    if (!first) {
+      printMessage('No jobs are visible to you. A job appears when "distrilock once" first runs it.');
+    }
     if (args.has("check")) {
       const unhealthy = found.filter(({ status }) => UNHEALTHY.includes(status));
       await printResult(args, unhealthy, (options) => jobTable(unhealthy, options), client.now());
-      return unhealthy.length > 0 ? EXIT_CODES.nothing : EXIT_CODES.ok;
-    }
-    if (!first) {
-      printMessage('No jobs are visible to you. A job appears when "distrilock once" first runs it.');
+      // Otherwise a monitor whose key cannot read the jobs would pass forever.
+      return unhealthy.length > 0 || !first ? EXIT_CODES.nothing : EXIT_CODES.ok;
     }
     const job = new NamePattern(name ?? "*").exactName === undefined ? undefined : first;
     const format = (options: TableOptions) => job ? jobReport(job, options) : jobTable(found, options);

@@ -302,6 +302,10 @@ export async function kick(args: ParsedArgs): Promise<number> {
 
 /** Starts a graceful shutdown of the daemon. */
 export async function drain(args: ParsedArgs): Promise<void> {
+  // The client would connect to the first server that responds, so a repeated command would stop another.
+  if (readServers(args).addresses.length > 1) {
+    throw new UsageError("Cannot drain: several servers are configured. Choose one with --server.");
+  }
   const closesIn = await withClient(args, ({ administrator }) => administrator.drain());
   printMessage(
     `The server is draining and will exit within ${durationText(Math.ceil(closesIn / 1_000) * 1_000)}.`,

@@ -160,6 +160,9 @@ async function claims(args: ParsedArgs): Promise<number> {
 }
 
 async function guard(args: ParsedArgs): Promise<number> {
+  if (args.operands.length === 0 && !args.has("staged")) {
+    throw new UsageError("No files to check. Pass a PATH or --staged.");
+  }
   const locations = args.operands.map(locationOf);
   if (args.has("staged")) {
     const root = locationOf(".");

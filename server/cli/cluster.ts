@@ -44,6 +44,9 @@ const RECOVERY_RISKS = `This makes this server the only member of the cluster, a
 /** Runs the command, and resolves to its exit code. Throws a UsageError, LockError or MemberError. */
 export async function runCluster(args: ParsedArgs, env: ReadVariable): Promise<number> {
   const [verb, server] = args.operands;
+  if (verb !== "recover" && args.text("tokens-above") !== undefined) {
+    throw new UsageError('Option --tokens-above applies only to "cluster recover". Use "distrilock repair".');
+  }
   if (verb === "add" || verb === "remove") {
     if (server === undefined) throw new UsageError(`Missing argument HOST for "cluster ${verb}".`);
     return await (verb === "add" ? add : remove)(readServers(args), server);

@@ -103,4 +103,10 @@ Deno.test("break asks on a terminal, and spares holders that came after the prev
   await terminal.type("y\n");
   await shows(/Broke 1 of 2 locks\.\s+.*Already gone: lock "job\/replaced".*\s+exit 0/);
   deepEqual(await heldNames(client), ["job/new", "job/replaced"]);
+
+  await terminal.type(command);
+  await shows(/exit 0[^]*Break 2 locks\?/);
+  await client.close();
+  await terminal.type("y\n");
+  await shows(/Broke 0 of 2 locks\.[^]*exit 1/);
 });

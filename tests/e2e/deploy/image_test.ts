@@ -62,7 +62,7 @@ git init /tmp/repository
 cd /tmp/repository
 distrilock agents init claude
 distrilock claims
-distrilock guard
+distrilock guard README.md
 { echo '${MCP_PING}'; sleep 5; } | distrilock mcp | grep result`;
 
 const hasTools = hasTool("buildah") && hasTool("debootstrap");
