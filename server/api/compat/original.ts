@@ -418,6 +418,7 @@ const LONG_NUMBER = 0xf8;
 /** Encodes type id -64, the first type definition in recent Go releases. Go 1.19 starts at 65. */
 const FIRST_DEFINITION = 0x7f;
 const ENCODER = new TextEncoder();
+const DECODER = new TextDecoder("utf-8", { ignoreBOM: true });
 
 /** Ids of gob's built-in types, and of the two types that our responses define. */
 const TYPE = { boolean: 1, unsigned: 3, text: 6, request: 65, response: 66 } as const;
@@ -452,7 +453,7 @@ export function isGob(second: number | undefined): boolean {
  * Source: https://pkg.go.dev/encoding/gob, "Encoding Details".
  */
 export class GobDecoder {
-  #unread: Uint8Array = new Uint8Array(0);
+  #unread = new Uint8Array(0);
   /** The type id that the peer assigned to its request struct. */
   #type: number | undefined;
   /** The error that stopped decoding. */
@@ -466,7 +467,9 @@ export class GobDecoder {
   /** Adds input and returns the requests that are now complete, as JSON. */
   push(bytes: Uint8Array): readonly string[] {
     const requests: string[] = [];
-    let unread = join(this.#unread, bytes);
+    let unread = new Uint8Array(this.#unread.length + bytes.length);
+    unread.set(this.#unread);
+    unread.set(bytes, this.#unread.length);
     while (this.fault === undefined) {
       const reader = new GobReader(unread);
       const length = reader.number();
@@ -509,8 +512,8 @@ export function readGobRequest(stream: Uint8Array): string | undefined {
 
 /** The type definitions that precede the first response on a stream. */
 const DEFINITIONS = [
-  message(definition(TYPE.response, "LockResponse", RESPONSE_FIELDS)),
-  message(definition(TYPE.request, "LockRequest", REQUEST_FIELDS)),
+  ...message(definition(TYPE.response, "LockResponse", RESPONSE_FIELDS)),
+  ...message(definition(TYPE.request, "LockRequest", REQUEST_FIELDS)),
 ];
 
 /** Encodes the responses on one stream as gob. */
@@ -523,11 +526,11 @@ export class GobEncoder {
     const { VersionMajor, VersionMinor, Command, LockName } = request;
     const echoed = struct([VersionMajor, VersionMinor, Command, LockName]);
     const response = message(
-      join(signedNumber(TYPE.response), struct([echoed, Result, Reason, Number(IsLocked)])),
+      signedNumber(TYPE.response).concat(struct([echoed, Result, Reason, Number(IsLocked)])),
     );
-    if (this.#hasDefined) return response;
+    if (this.#hasDefined) return new Uint8Array(response);
     this.#hasDefined = true;
-    return join(...DEFINITIONS, response);
+    return new Uint8Array(DEFINITIONS.concat(response));
   }
 }
 
@@ -569,7 +572,7 @@ class GobReader {
     const length = this.number();
     const start = this.at;
     this.at += length;
-    return new TextDecoder("utf-8", { ignoreBOM: true }).decode(this.#bytes.subarray(start, this.at));
+    return DECODER.decode(this.#bytes.subarray(start, this.at));
   }
 }
 
@@ -588,57 +591,50 @@ function readRequest(reader: GobReader): LegacyRequest | undefined {
   return request;
 }
 
-function definition(id: number, name: string, fields: readonly Field[]): Uint8Array {
+/** Bytes while they are being encoded. Many small typed arrays would be much slower. */
+type Bytes = readonly number[];
+
+function definition(id: number, name: string, fields: readonly Field[]): Bytes {
   const described = (name: string, type: number) => struct([name, signedNumber(type)]);
-  const list = join(number(fields.length), ...fields.map(([field, type]) => described(field, type)));
+  const list = number(fields.length).concat(...fields.map(([field, type]) => described(field, type)));
   // A struct definition is the third field of gob's `wireType`.
-  return join(signedNumber(-id), struct([0, 0, struct([described(name, id), list])]));
+  return signedNumber(-id).concat(struct([0, 0, struct([described(name, id), list])]));
 }
 
 /** Encodes a struct whose fields are numbers, strings or already encoded values. */
-function struct(fields: readonly (number | string | Uint8Array)[]): Uint8Array {
-  const parts: Uint8Array[] = [];
+function struct(fields: readonly (number | string | Bytes)[]): Bytes {
+  let bytes: Bytes = [];
   let fieldDelta = 1;
   for (const field of fields) {
     if (field === 0 || field === "") fieldDelta++;
     else {
-      parts.push(number(fieldDelta), typeof field === "number" ? number(field) : encoded(field));
+      bytes = bytes.concat(number(fieldDelta), typeof field === "number" ? number(field) : encoded(field));
       fieldDelta = 1;
     }
   }
-  return join(...parts, number(0));
+  return bytes.concat(0);
 }
 
-function encoded(field: string | Uint8Array): Uint8Array {
-  return typeof field === "string" ? message(ENCODER.encode(field)) : field;
+function encoded(field: string | Bytes): Bytes {
+  return typeof field === "string" ? message([...ENCODER.encode(field)]) : field;
 }
 
 /** Adds the length prefix. */
-function message(bytes: Uint8Array): Uint8Array {
-  return join(number(bytes.length), bytes);
+function message(bytes: Bytes): Bytes {
+  return number(bytes.length).concat(bytes);
 }
 
-function number(value: number): Uint8Array {
-  if (value < 0x80) return Uint8Array.of(value);
+function number(value: number): Bytes {
+  if (value < 0x80) return [value];
   const bytes: number[] = [];
   for (let rest = value; rest > 0; rest = Math.floor(rest / 0x100)) bytes.unshift(rest % 0x100);
-  return Uint8Array.of(0x100 - bytes.length, ...bytes);
+  return [0x100 - bytes.length, ...bytes];
 }
 
-function signedNumber(value: number): Uint8Array {
+function signedNumber(value: number): Bytes {
   return number(value < 0 ? -2 * value - 1 : 2 * value);
 }
 
-function join(...parts: Uint8Array[]): Uint8Array {
-  const bytes = new Uint8Array(parts.reduce((sum, { length }) => sum + length, 0));
-  let at = 0;
-  for (const part of parts) {
-    bytes.set(part, at);
-    at += part.length;
-  }
-  return bytes;
-}
-
-function bytesEqual(one: Uint8Array, other: Uint8Array): boolean {
+function bytesEqual(one: Uint8Array, other: Bytes): boolean {
   return one.length === other.length && other.every((byte, index) => byte === one[index]);
 }
