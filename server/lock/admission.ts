@@ -70,4 +70,5 @@ export const TRY_ADMISSION_MS = 1_000;
 
 /** What to do if too many names have lock files. */
 export const LOCK_FILES_ADVICE =
-  'Use names with a "/", which need no lock file, or give the server a higher open file limit or --no-lock-files.';
+  'Use names with a "/", which need no lock file, or give the server --no-lock-files or a higher open file ' +
+  "limit (ulimit -Hn, or LimitNOFILE= in systemd).";

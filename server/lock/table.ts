@@ -188,7 +188,7 @@ export class LockTable {
     this.#limits = limits;
     this.#epochMs = epochMs;
     this.#fileQuotas = new Quotas("lockFilesMax", limits.lockFilesMax ?? Infinity);
-    this.#lockQuotas = new Quotas("--locks-max", limits.locksMax ?? Infinity);
+    this.#lockQuotas = new Quotas("--locks-max, by default based on memory", limits.locksMax ?? Infinity);
     this.#metadataQuotas = new Quotas("--data-bytes-max", limits.dataBytesMax ?? Infinity);
   }
 

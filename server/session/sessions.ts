@@ -107,7 +107,10 @@ export class Sessions {
   constructor(options: SessionsOptions) {
     this.#options = options;
     this.audit = options.audit;
-    this.#quotas = new Quotas("detachedSessionsMax", options.limits.detachedSessionsMax);
+    this.#quotas = new Quotas(
+      "detachedSessionsMax, which a higher --connections-max raises",
+      options.limits.detachedSessionsMax,
+    );
     this.authenticator = options.authenticator;
     this.dispatch = options.dispatch;
     this.drain = new Drain({ ...options, all: () => this.all(), handOver: this.#handOver });

@@ -68,7 +68,7 @@ export class Values implements ValueStore {
     const key = this.#keyOf(name);
     const old = this.#rows.get(key);
     if (!old && this.#rows.size >= this.#countMax) {
-      return noSpace(name, `the server has memory for ${this.#countMax} values`);
+      return noSpace(name, `the limit is ${this.#countMax} values (--locks-max, by default based on memory)`);
     }
     const [oldBytes, newBytes] = [old ? bytesOf(key, old.text) : 0, bytesOf(key, text)];
     const isGrowing = newBytes > oldBytes;

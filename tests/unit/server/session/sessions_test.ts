@@ -156,7 +156,11 @@ Deno.test("[P-90] the detached session quota leaves room for other subjects", ()
   using fixture = new SessionFixture({ detachedSessionsMax: 8 });
   for (let index = 0; index < 7; index++) leaveDetached(fixture, `n${index}`, EVE);
 
-  assertGracePeriodRefused(fixture, EVE, /eve has reached its quota \(7 of 8.*detachedSessionsMax/);
+  assertGracePeriodRefused(
+    fixture,
+    EVE,
+    /eve has reached its quota \(7 of 8.*detachedSessionsMax.*--connections-max/,
+  );
   assertGracePeriodGranted(fixture, ANA);
 });
 

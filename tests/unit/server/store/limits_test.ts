@@ -2,6 +2,7 @@
 import { equal, match } from "node:assert/strict";
 import type { Acquire } from "../../../../server/lock/commands.ts";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
+import { Values } from "../../../../server/store/values.ts";
 import { EtcdHarness, MemoryHarness, type StoreHarness } from "../../../support/daemon/store_harness.ts";
 import { StoreClient } from "./store_client.ts";
 
@@ -32,7 +33,10 @@ for (const [store, open] of Object.entries(STORE_HARNESSES)) {
     }
     await harness.settle();
     equal(harness.store.table.lockCount, 1_501);
-    match(refusalMessages(harness)[0]!, /eve has reached its quota \(1501 of 2000, limit: --locks-max/);
+    match(
+      refusalMessages(harness)[0]!,
+      /eve has reached its quota \(1501 of 2000, limit: --locks-max, .* memory/,
+    );
 
     ana.acquire(["x"], TRY_SHARED);
     await harness.settle();
@@ -98,7 +102,10 @@ Deno.test("[P-91] the lock file quota spans an account's sessions and leaves roo
     secondEve.acquire([`second-${index}`], TRY_SHARED);
   }
   equal(harness.store.table.lockCount, 76);
-  match(refusalMessages(harness).at(-1)!, /eve has reached its quota \(76 of 100, limit: lockFilesMax/);
+  match(
+    refusalMessages(harness).at(-1)!,
+    /eve has reached its quota \(76 of 100, limit: lockFilesMax.*ulimit -Hn/,
+  );
 
   const nameInUse = secondEve.acquire(["first-0"], TRY_SHARED);
   equal(secondEve.outcomeOf(nameInUse), "granted", "a name that is in use needs no additional file");
@@ -123,4 +130,9 @@ Deno.test("[P-53] path lock holders get no yield notices for other paths", async
   }
 
   equal(countYields(harness), 100);
+});
+
+Deno.test("[P-146] the limit on the number of values names its option", () => {
+  const values = new Values(new Map(), { locksMax: 0 });
+  match(values.set("a", "text", "eve")!.message, /--locks-max, by default based on memory/);
 });
