@@ -11,21 +11,16 @@ import { Libc, raiseDescriptorLimit, readKernelText } from "../ffi/libc.ts";
 import { Directory } from "./cluster/directory.ts";
 import type { ClusterNode, NodeOptions } from "./cluster/node.ts";
 import { type Config, listeningWarnings } from "./config/config.ts";
+import { fitLimits, type FittedLimits, type Resources } from "./config/fitted_limits.ts";
 import type { HistoryStorage } from "./history/entries.ts";
+import { DescriptorBudget } from "./net/descriptor_budget.ts";
 import { type DaemonAddresses, Ports } from "./net/ports.ts";
 import { type Socket, SOCKET_BUFFER_BYTES } from "./net/socket.ts";
 import { type Audit, auditInLog } from "./observe/audit.ts";
 import { assert } from "./runtime/assert.ts";
 import { BatchClock, type Clock, SYSTEM_CLOCK } from "./runtime/clock.ts";
 import { IoPoll } from "./runtime/io_poll.ts";
-import {
-  defaultConnectionsMax,
-  type DescriptorPlan,
-  memoryLimit,
-  planAddress,
-  planDescriptors,
-  planLocks,
-} from "./runtime/limits.ts";
+import { memoryLimit } from "./runtime/limits.ts";
 import type { Log } from "./runtime/log.ts";
 import { Notifier, type NotifierOptions } from "./observe/notifier.ts";
 import type { Service, ServiceContext } from "./service.ts";
@@ -71,7 +66,7 @@ export class Daemon {
   readonly #libc: Libc | undefined;
   /** Undefined with etcd. */
   readonly #directory: Directory | undefined;
-  readonly #plan: DescriptorPlan;
+  readonly #fitted: FittedLimits;
   readonly #reloads = new Reloads();
   #cluster: ClusterNode | undefined;
   #ports: Ports | undefined;
@@ -84,8 +79,7 @@ export class Daemon {
     const clock = new BatchClock(options.clock ?? SYSTEM_CLOCK);
     this.#libc = libc;
     this.#directory = etcd ? undefined : new Directory(config, libc, log, clock);
-    const { plan, limits } = fitLimits(config, libc);
-    this.#plan = plan;
+    const { plan, limits, loweredByMemory } = this.#fitted = fitLimits(config, resourcesOf(libc));
     const keys = accessKeys === null ? undefined : openAccessKeys(accessKeys, { clock, log });
     // The kernel must not drop an unresponsive peer before heartbeats would. With heartbeats disabled, a
     // client may stall indefinitely.
@@ -99,6 +93,8 @@ export class Daemon {
       directory: this.#directory?.path,
       serverName,
       limits,
+      loweredByMemory,
+      descriptors: new DescriptorBudget(plan),
       clock,
       poll: new IoPoll(),
       audit,
@@ -229,6 +225,7 @@ export class Daemon {
 
   #logReady(): void {
     const { config: { etcd, etcdPrefix, noLockFiles }, directory, storeKind: store, log } = this.#context;
+    const { limits: { connectionsMax, lockFilesMax, locksMax }, explanations } = this.#fitted;
     log.info("daemon.ready", {
       tcp: formatAddress(this.addresses.tcp),
       http: formatAddress(this.addresses.http),
@@ -239,7 +236,10 @@ export class Daemon {
       guarantee: this.guarantee,
       version: SOFTWARE_VERSION,
       pid: Deno.pid,
-      ...this.#plan,
+      connectionsMax,
+      lockFilesMax,
+      locksMax,
+      ...explanations.length > 0 && { loweredLimits: explanations },
     });
   }
 }
@@ -258,17 +258,12 @@ function hostName(libc: Libc | undefined): string | undefined {
     : undefined;
 }
 
-/** Lowers the configured limits to fit the memory and file descriptors of this process. */
-function fitLimits(config: Config, libc: Libc | undefined) {
-  const memoryBytes = memoryLimit((path) => libc && readKernelText(libc, path));
-  const connectionsMax = config.fitsConnectionsToMemory
-    ? defaultConnectionsMax(memoryBytes)
-    : config.limits.connectionsMax;
-  const plan = planDescriptors(libc ? raiseDescriptorLimit(libc) : ASSUMED_DESCRIPTORS, { connectionsMax });
-  const heapBytes = getHeapStatistics().heap_size_limit;
-  const locksMax = config.locksMax ?? planLocks({ heapBytes, memoryBytes });
-  const connectionsPerAddressMax = planAddress(plan, config.limits);
-  return { plan, limits: { ...config.limits, ...plan, connectionsPerAddressMax, locksMax } };
+function resourcesOf(libc: Libc | undefined): Resources {
+  return {
+    memoryBytes: memoryLimit((path) => libc && readKernelText(libc, path)),
+    heapBytes: getHeapStatistics().heap_size_limit,
+    openFilesMax: libc ? raiseDescriptorLimit(libc) : ASSUMED_DESCRIPTORS,
+  };
 }
 
 /**

@@ -42,6 +42,7 @@ import { Jobs } from "./jobs/jobs.ts";
 import type { Effect } from "./lock/commands.ts";
 import { SERVER_STOPPED, type TableObserver } from "./lock/observer.ts";
 import { Connections } from "./net/connections.ts";
+import type { DescriptorBudget } from "./net/descriptor_budget.ts";
 import { HttpServer } from "./net/http.ts";
 import { connectInProcess } from "./net/in_process.ts";
 import type { DaemonAddresses } from "./net/ports.ts";
@@ -59,7 +60,7 @@ import { assert } from "./runtime/assert.ts";
 import { type BatchClock, epochMsOf } from "./runtime/clock.ts";
 import { Timers } from "./runtime/deadlines.ts";
 import type { IoPoll } from "./runtime/io_poll.ts";
-import type { Limits } from "./runtime/limits.ts";
+import type { ConnectionLimit, Limits } from "./runtime/limits.ts";
 import { type Log, type LogFields, Throttle, throttledLog } from "./runtime/log.ts";
 import type { Notifier } from "./observe/notifier.ts";
 import { OutputGate } from "./net/output_gate.ts";
@@ -96,6 +97,9 @@ export interface ServiceContext {
   readonly serverName: string;
   /** The configured limits, lowered to fit the available memory and file descriptors. */
   readonly limits: Limits & { readonly lockFilesMax: number };
+  /** See `LimiterOptions`. */
+  readonly loweredByMemory: readonly ConnectionLimit[];
+  readonly descriptors: DescriptorBudget;
   readonly clock: BatchClock;
   readonly poll: IoPoll;
   readonly log: Log;
@@ -247,6 +251,8 @@ export class Service {
       // Throttled so that clients cannot flood the log with connection errors.
       log: throttledLog(log, resources.use(new Throttle())),
       limits,
+      loweredByMemory: context.loweredByMemory,
+      descriptors: context.descriptors,
       scheduler: new Scheduler(clock, () => context.poll.next()),
       afterBatch: () => this.#afterBatch(),
       outputGate: this.gate,
@@ -658,6 +664,7 @@ export class Service {
       operations: this.#operations,
       sessions,
       connections,
+      descriptors: this.#context.descriptors,
       forwardedCount,
       isActive: () => !this.gate.isClosed,
       lags: this.#resources.use(new EventLoopLag(clock)).lags,

@@ -120,9 +120,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
 
   onTimeout(afterMs: number): void {
     this.hasTimedOut = true;
-    const expected = this.#session ? "heartbeat" : "hello";
-    const message = `Connection timed out: no ${expected} within ${afterMs} ms.`;
-    this.fail({ code: "TIMEOUT", message }, CLOSE.policy);
+    this.fail(silenceTimeout(this.#session ? "heartbeat" : "hello", afterMs), CLOSE.policy);
   }
 
   get forwarding(): Forwarding | undefined {
@@ -434,4 +432,8 @@ function withVersionAdvice({ code, message, isUnknownField }: RequestFault): Fau
   const advice =
     `This server is distrilock ${SOFTWARE_VERSION}. Upgrade it if the client is newer, and otherwise the client.`;
   return { code, message: `${message} ${advice}` };
+}
+
+export function silenceTimeout(expected: "hello" | "heartbeat", afterMs: number): Fault {
+  return { code: "TIMEOUT", message: `Connection timed out: no ${expected} within ${afterMs} ms.` };
 }

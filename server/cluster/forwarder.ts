@@ -1,7 +1,7 @@
 /**
  * A standby's side of forwarding, for one term: its link to the active daemon, and its clients' connections.
  * It copies bytes without parsing them, so every protocol, limit and permission works as on the active
- * daemon. Only the original distrilock's clients are handed back, to be served by a proxy (`proxy.ts`).
+ * daemon. The original distrilock's clients are served by a proxy instead (`proxy.ts`).
  *
  * @module
  */
@@ -14,6 +14,7 @@ import {
   type TransportEvents,
 } from "../../client/typescript/transport/transport.ts";
 import { isGob } from "../api/compat/original.ts";
+import type { DescriptorBudget } from "../net/descriptor_budget.ts";
 import { LEGACY_PATH, LOCAL_PATHS } from "../net/http.ts";
 import { writeAll } from "../runtime/write_all.ts";
 import {
@@ -52,6 +53,10 @@ const LINK_ID_BYTES = 12;
 const CONNECT_TIMEOUT_MS = 2_000;
 /** After this much silence, new clients are no longer forwarded. */
 const SILENT_MS = 1_500;
+/** A tunnel has the client's socket and one to the active daemon. */
+export const TUNNEL_DESCRIPTORS = 2;
+/** The service that serves a proxy's client counts that client's descriptors. */
+const PROXY_DESCRIPTORS = 1;
 
 export interface ForwarderOptions {
   readonly active: ActiveDaemon;
@@ -60,6 +65,7 @@ export interface ForwarderOptions {
   readonly daemon: string;
   readonly clock: Clock;
   readonly log: Log;
+  readonly descriptors: DescriptorBudget;
   readonly methods: StandbyMethods;
   /** How long the link may be silent before all clients are disconnected, or Infinity. */
   readonly silenceMsMax: number;
@@ -111,11 +117,18 @@ export class Forwarder {
     await Promise.all(this.#tunnels.values().map(({ response }) => response?.promise));
   }
 
-  /** Opens a connection to the active daemon for one client. Resolves to undefined on failure. */
+  /**
+   * Opens a connection to the active daemon for one client, or resolves to undefined on failure. The caller
+   * must pass the connection to {@link forward}, which returns its descriptors to the budget.
+   */
   async connect(kind: PortKind | "proxy", peer: string, timeoutMs: number): Promise<Socket | undefined> {
+    const { descriptors, log } = this.#options;
+    const count = kind === "proxy" ? PROXY_DESCRIPTORS : TUNNEL_DESCRIPTORS;
+    if (!descriptors.takeForForwarding(count, log)) return undefined;
     try {
       return await this.#dial({ key: this.active.key, link: this.#id, kind, peer }, timeoutMs);
     } catch (error) {
+      descriptors.returnFromForwarding(count);
       this.#logUnreachable(error);
       return undefined;
     }
@@ -133,6 +146,7 @@ export class Forwarder {
       return await tunnel.run();
     } finally {
       this.#tunnels.delete(tunnel);
+      this.#options.descriptors.returnFromForwarding(TUNNEL_DESCRIPTORS);
     }
   }
 
@@ -168,6 +182,7 @@ export class Forwarder {
     }
     this.#proxySockets.delete(socket);
     closeQuietly(socket);
+    this.#options.descriptors.returnFromForwarding(PROXY_DESCRIPTORS);
   }
 
   /** Sends this daemon's status now. */
@@ -359,7 +374,7 @@ class Tunnel {
   async #copyRequests(): Promise<Socket | undefined> {
     const message = Buffer.allocUnsafeSlow(LENGTH_BYTES + READ_BYTES);
     const body = message.subarray(LENGTH_BYTES);
-    /** The bytes so far, until there are enough to identify the protocol of a TCP client. */
+    /** The bytes so far, until there are enough to recognise gob. The first may have arrived alone. */
     let start = this.#kind === "tcp" ? Buffer.alloc(0) : undefined;
     try {
       for (let count = -1; count !== 0;) {

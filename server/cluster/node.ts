@@ -19,7 +19,9 @@
  */
 import { createSecureContext } from "node:tls";
 import type { Transport, TransportEvents } from "../../client/typescript/transport/transport.ts";
+import { isGob } from "../api/compat/original.ts";
 import { ACTIVE_UNPROTECTED } from "../api/compat/original_proxied.ts";
+import { silenceTimeout } from "../api/native.ts";
 import { WAIT_SLACK_MS } from "../api/protocol_handler.ts";
 import { isLoopback } from "../config/options.ts";
 import type { Query } from "../history/entries.ts";
@@ -27,12 +29,14 @@ import type { QueryStandbys } from "../history/queries.ts";
 import { Listener } from "../net/listener.ts";
 import {
   closeQuietly,
+  LINGER_MS,
   mayUseUnixSocket,
   PrefixedSocket,
   READ_BYTES,
   type Socket,
   whileIdle,
 } from "../net/socket.ts";
+import { nativeRefusal } from "../net/wrong_port.ts";
 import type { EtcdState } from "../observe/etcd_health.ts";
 import { type ClusterView, PROBE_TIMEOUT_MS } from "../observe/health_monitor.ts";
 import type { HostReport, ServerReport } from "../observe/health_report.ts";
@@ -42,6 +46,7 @@ import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
 import { randomString } from "../runtime/random_string.ts";
 import { unavailable } from "../runtime/refusal.ts";
 import { within } from "../runtime/within.ts";
+import { writeAll } from "../runtime/write_all.ts";
 import { Service, type ServiceContext, STOP_TIMEOUT_MS } from "../service.ts";
 import {
   type ActiveDaemon,
@@ -55,7 +60,7 @@ import {
 } from "../store/election.ts";
 import { JournalError } from "../store/journal/format.ts";
 import { Store } from "../store/store.ts";
-import { Forwarder, isLocalRequest } from "./forwarder.ts";
+import { Forwarder, isLocalRequest, TUNNEL_DESCRIPTORS } from "./forwarder.ts";
 import type { HostMonitor } from "./host_monitor.ts";
 import { Proxies } from "./proxy.ts";
 import { Standbys } from "./standbys.ts";
@@ -289,14 +294,14 @@ export class ClusterNode {
   async #route(
     kind: PortKind,
     client: Socket,
-  ): Promise<{ client: Socket; forwarder?: Forwarder; upstream?: Socket }> {
-    const { clock } = this.#context;
-    if (kind === "http") {
-      const buffer = new Uint8Array(READ_BYTES);
-      const first = buffer.subarray(0, await client.read(buffer) ?? 0);
-      client = new PrefixedSocket(first, client);
-      if (first.length === 0 || isLocalRequest(first)) return { client };
-    }
+  ): Promise<{ client: Socket; forwarder?: Forwarder; upstream?: Socket } | undefined> {
+    const { clock, limits } = this.#context;
+    // The first bytes show whether this daemon serves the client itself, and then needs no tunnel.
+    const reading = readFirst(client);
+    const first = kind === "tcp" ? await within(reading, limits.helloTimeoutMs) : await reading;
+    if (!first) return void await refuseSilent(client, limits.helloTimeoutMs);
+    client = new PrefixedSocket(first, client);
+    if (first.length === 0 || (kind === "tcp" ? isGob(first[1]) : isLocalRequest(first))) return { client };
     const endMs = clock.now() + WAIT_SLACK_MS;
     await this.#until(() => this.canServe || this.#isStopping, WAIT_SLACK_MS);
     const forwarder = this.#forwarder;
@@ -456,6 +461,7 @@ export class ClusterNode {
       daemon: this.#id,
       clock,
       log: this.#log,
+      descriptors: this.#context.descriptors,
       methods: {
         history: (query: Query) => this.#context.history?.query(query),
         health: () => this.#describeStandby(),
@@ -621,7 +627,8 @@ export class ClusterNode {
     const status = this.#forwarder?.status;
     if (status && this.#missingProtection) return this.#missingProtection;
     if (status?.outage !== undefined) return status.outage;
-    if (status) return status.isServing ? undefined : "a failover is in progress.";
+    if (status?.isServing) return this.#context.descriptors.forwardingRefusal(TUNNEL_DESCRIPTORS);
+    if (status) return "a failover is in progress.";
     if (this.#pollFailure !== undefined) return this.#pollFailure;
     return this.#forwarder ? ACTIVE_SILENT : "no server is active.";
   }
@@ -644,6 +651,19 @@ export class ClusterNode {
     const task: Promise<unknown> = work.catch(this.#context.onBroken).finally(() => this.#tasks.delete(task));
     this.#tasks.add(task);
   }
+}
+
+/** Resolves to a client's first input, which is empty if the client disconnects first. */
+async function readFirst(client: Socket): Promise<Uint8Array> {
+  const buffer = new Uint8Array(READ_BYTES);
+  // A copy, so that the connection does not keep the whole buffer.
+  return buffer.slice(0, await client.read(buffer) ?? 0);
+}
+
+/** Disconnects a TCP client that has sent nothing, as the active daemon would [P-12]. */
+async function refuseSilent(client: Socket, afterMs: number): Promise<void> {
+  await within(writeAll(client, nativeRefusal(silenceTimeout("hello", afterMs))), LINGER_MS);
+  closeQuietly(client);
 }
 
 /** Asks the standbys for their health. One that is too slow to respond is known from its link. */

@@ -359,8 +359,8 @@ class Proxy implements ProtocolHandler {
    * taken effect. It can no longer do so later, because the hello has closed all earlier connections.
    */
   #onWelcome(held: ReadonlySet<string>, upstream: Upstream): void {
-    // The active daemon has applied the limits. This only protects the connection from eviction.
-    const limitError = this.#isAdmitted ? undefined : this.#channel.admit(this.#channel.peer, true);
+    // The active daemon has applied its limits, but a WebSocket uses more descriptors here than there.
+    const limitError = this.#isAdmitted ? undefined : this.#channel.admit(this.#channel.peer);
     if (limitError) return this.#reject(limitError);
     upstream.isWelcomed = this.#isAdmitted = true;
     this.#shouldReset = false;

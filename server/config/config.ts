@@ -6,7 +6,13 @@
  */
 import { posix, win32 } from "node:path";
 import { ParsedArgs, UsageError } from "../../client/cli/command.ts";
-import { addressQuota, completeLimits, LIMIT_NAMES, type Limits } from "../runtime/limits.ts";
+import {
+  addressQuota,
+  completeLimits,
+  type ConnectionLimit,
+  LIMIT_NAMES,
+  type Limits,
+} from "../runtime/limits.ts";
 import { clientUrl, hostName, listenHost, type ManagedCluster, otherHosts } from "./managed_cluster.ts";
 import {
   configOptions,
@@ -32,8 +38,8 @@ export type Config =
     /** Empty with etcd. */
     readonly directory: string;
     readonly limits: Limits;
-    /** False if `--connections-max` was given. Otherwise the daemon lowers that limit to fit its memory. */
-    readonly fitsConnectionsToMemory: boolean;
+    /** The connection limits that follow from no option. The daemon lowers them to fit its memory. */
+    readonly limitsToFit: readonly ConnectionLimit[];
   };
 
 /** Looks up an environment variable. */
@@ -88,7 +94,9 @@ export function configOf(args: ParsedArgs, env: ReadVariable, readText: (path: s
     limits: completeLimits(
       Object.fromEntries(LIMIT_NAMES.map((limit) => [limit, limits[LIMIT_KEYS[limit]]])) as Limits,
     ),
-    fitsConnectionsToMemory: given("connectionsMax") === undefined,
+    limitsToFit: given("connectionsMax") === undefined
+      ? ["connectionsMax", "connectionsPerAddressMax"].filter((limit) => given(limit) === undefined)
+      : [],
     // The cast is safe because `Config` is derived from the same option tables.
   } as unknown as Config;
   checkPairs(config);

@@ -17,7 +17,8 @@ import { SHUTTING_DOWN } from "../runtime/refusal.ts";
 import type { OutputGate } from "./output_gate.ts";
 import type { Scheduler } from "../runtime/scheduler.ts";
 import { type Deferred, deferred } from "../runtime/portable.ts";
-import { ConnectionLimiter, type Evictable } from "./limiter.ts";
+import type { Evictable } from "./descriptor_budget.ts";
+import { ConnectionLimiter, type LimiterOptions } from "./limiter.ts";
 import { type Liveness, LivenessMonitor } from "./liveness.ts";
 
 export interface Connection extends Evictable {
@@ -25,11 +26,13 @@ export interface Connection extends Evictable {
   readonly liveness: Liveness;
   /** Starts writing the frames that were buffered during the batch. */
   flush(): void;
+  /** Reports why the connection gets no session, and closes it. Absent for in-process connections. */
+  refuse?(fault: Fault): void;
   /** Drops held output, reports the error at once, and closes. Absent for in-process connections. */
   abort?(fault: Fault): void;
 }
 
-export interface ConnectionsOptions {
+export interface ConnectionsOptions extends LimiterOptions {
   readonly clock: Clock;
   readonly timers: Timers;
   readonly scheduler: Scheduler;
@@ -68,7 +71,7 @@ export class Connections {
     this.clock = options.clock;
     this.scheduler = options.scheduler;
     this.outputGate = options.outputGate;
-    this.limiter = new ConnectionLimiter(options.limits, options.log);
+    this.limiter = new ConnectionLimiter(options);
     this.#monitor = new LivenessMonitor(options.timers, options.limits.helloTimeoutMs);
   }
 
@@ -88,6 +91,7 @@ export class Connections {
     this.#states.set(connection, "open");
     if (this.#shutdown) {
       this.counts.refused++;
+      if (connection.refuse) return connection.refuse(SHUTTING_DOWN);
       return connection.handler.fail(SHUTTING_DOWN, CLOSE.policy);
     }
     this.counts.taken++;

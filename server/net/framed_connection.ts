@@ -42,10 +42,13 @@ const FRAMES_PER_BUDGET_CHECK = 8;
 export abstract class FramedConnection implements Connection, Channel {
   abstract readonly handler: ProtocolHandler;
   abstract readonly transport: "tcp" | "websocket";
+  abstract readonly descriptors: number;
   readonly liveness = new Liveness(this);
   /** Set by {@link read} on invalid input. It is reported after the frames that preceded it. */
   protected inputFault: (Fault & { readonly close: CloseCode }) | undefined;
   #state: "open" | "rejecting" | "closing" | "closed" = "open";
+  /** The response to the first request, if the connection was refused before its protocol was known. */
+  #refusal: Fault | undefined;
   #closeCode: CloseCode = CLOSE.normal;
   #outbox: string[] = [];
   /** The size of the outbox, counting one byte per character. */
@@ -90,6 +93,16 @@ export abstract class FramedConnection implements Connection, Channel {
 
   protected get isOpen(): boolean {
     return this.#state === "open";
+  }
+
+  /** Whether {@link handler} speaks the client's protocol. It does once {@link read} has returned a frame. */
+  protected get isProtocolKnown(): boolean {
+    return true;
+  }
+
+  /** How long a closing connection may take to send its last frames. */
+  protected get closeTimeoutMs(): number {
+    return CLOSE_TIMEOUT_MS;
   }
 
   /** Serves the connection until it is closed. Never rejects. */
@@ -154,10 +167,16 @@ export abstract class FramedConnection implements Connection, Channel {
     });
   }
 
+  /** Waits for the first request if necessary, because the client could not read another protocol [L-18]. */
+  refuse(fault: Fault): void {
+    if (this.isProtocolKnown) this.handler.fail(fault, CLOSE.policy);
+    else this.#refusal = fault;
+  }
+
   abort(fault: Fault): void {
     if (!this.#gate) return;
     this.leaveGate();
-    if (this.isOpen) this.handler.fail(fault, CLOSE.policy);
+    if (this.isOpen) this.refuse(fault);
   }
 
   leaveGate(): void {
@@ -239,6 +258,7 @@ export abstract class FramedConnection implements Connection, Channel {
   #dispatch(frames: readonly string[], first: number): number {
     const { connections, handler, inputFault } = this;
     let next = first;
+    if (this.#refusal && frames.length > 0) handler.fail(this.#refusal, CLOSE.policy);
     const gate = this.#gate;
     if (gate && frames.length > 0) {
       // An established session waits for a stalled store, but a new client should try another daemon.
@@ -292,7 +312,7 @@ export abstract class FramedConnection implements Connection, Channel {
     assert(this.#state === "open" || this.#state === "rejecting", "a connection begins to close once");
     this.#state = "closing";
     this.#closeCode = code;
-    this.#destroyIn(CLOSE_TIMEOUT_MS);
+    this.#destroyIn(this.closeTimeoutMs);
     this.connections.requestFlush(this);
   }
 

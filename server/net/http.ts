@@ -270,7 +270,7 @@ export class HttpServer {
     if (method !== "UNLOCK" && !EXEMPT_PATHS.test(path)) {
       // A program may exit right after sending a release, but must not acquire a lock that way.
       if (relay.hasHungUp) return problemResponse({ code: "CANCELLED", message: "The client disconnected." });
-      const refusal = limiter.refusal(relay.peer);
+      const refusal = limiter.refusal(relay);
       if (refusal) return problemResponse(refusal);
     }
     const response = handleRequest(request);

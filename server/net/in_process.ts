@@ -54,6 +54,7 @@ class InProcessConnection implements Connection, Channel {
   readonly liveness = new Liveness(this);
   readonly handler: ProtocolHandler;
   readonly transport = "in-process";
+  readonly descriptors = 0;
   readonly #connections: Connections;
   readonly #events: TransportEvents;
   readonly #shouldYield: (busyMs: number) => boolean;

@@ -5,27 +5,34 @@
  * the duration of an authenticated HTTP request. Only active connections count against the limits. A few
  * spare connections are allowed on top, and beyond those the oldest idle connection is evicted. Port scanners
  * and leaked sockets therefore keep nobody out, and a full daemon still serves health checks and renewals.
+ * The same rules apply to the file descriptors of the connections (`descriptor_budget.ts`).
  *
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
 import { assert } from "../runtime/assert.ts";
-import { type Limits, spareConnections } from "../runtime/limits.ts";
+import { type ConnectionLimit, type Limits, RELAY_DESCRIPTORS, spareConnections } from "../runtime/limits.ts";
 import type { Log } from "../runtime/log.ts";
 import { Quotas } from "../runtime/quotas.ts";
+import type { DescriptorBudget, Evictable } from "./descriptor_budget.ts";
 
-/** A connection of any protocol. */
-export interface Evictable {
-  /** The peer's IP address. */
-  readonly peer: string;
-  /** Closes the connection without sending buffered output, and calls {@link ConnectionLimiter.remove}. */
-  destroy(): void;
+export interface LimiterOptions {
+  readonly limits: Pick<Limits, ConnectionLimit>;
+  /** The limits that the daemon has lowered to fit its memory. */
+  readonly loweredByMemory?: readonly ConnectionLimit[] | undefined;
+  /** Absent in the test server, which has no sockets. */
+  readonly descriptors?: DescriptorBudget | undefined;
+  readonly log: Log;
 }
 
-type ConnectionLimits = Pick<Limits, "connectionsMax" | "connectionsPerAddressMax">;
+/** Stands for a client that has not connected yet, and needs the most descriptors. */
+const ANY_CLIENT = { peer: "", descriptors: RELAY_DESCRIPTORS };
 
 export class ConnectionLimiter {
-  readonly #limits: ConnectionLimits;
+  readonly #limits: LimiterOptions["limits"];
+  /** How error messages refer to the limits. */
+  readonly #names: Readonly<Record<ConnectionLimit, string>>;
+  readonly #budget: DescriptorBudget | undefined;
   readonly #log: Log;
   /** Oldest first. */
   readonly #idle = new Set<Evictable>();
@@ -33,11 +40,20 @@ export class ConnectionLimiter {
   readonly #active = new Map<Evictable, string>();
   readonly #activeByAddress = new Map<string, number>();
   readonly #activeBySubject: Quotas;
+  /** The descriptors of the active connections of each address, and of each subject. */
+  readonly #descriptorsByAccount = new Map<string, number>();
 
-  constructor(limits: ConnectionLimits, log: Log) {
+  constructor({ limits, loweredByMemory = [], descriptors, log }: LimiterOptions) {
     this.#limits = limits;
+    this.#budget = descriptors;
     this.#log = log;
-    this.#activeBySubject = new Quotas("--connections-max", limits.connectionsMax);
+    const name = (limit: ConnectionLimit, flag: string) =>
+      loweredByMemory.includes(limit) ? `the default of ${flag}, lowered to fit the server's memory` : flag;
+    this.#names = {
+      connectionsMax: name("connectionsMax", "--connections-max"),
+      connectionsPerAddressMax: name("connectionsPerAddressMax", "--connections-per-address-max"),
+    };
+    this.#activeBySubject = new Quotas(this.#names.connectionsMax, limits.connectionsMax);
   }
 
   /** The number of idle and active connections. */
@@ -45,7 +61,7 @@ export class ConnectionLimiter {
     return this.#idle.size + this.#active.size;
   }
 
-  /** Adds an idle connection, evicting another if necessary. */
+  /** Adds an idle connection, evicting others if necessary. */
   add(connection: Evictable): void {
     assert(!this.#idle.has(connection) && !this.#active.has(connection), "a connection is added once");
     const { connectionsMax } = this.#limits;
@@ -54,18 +70,40 @@ export class ConnectionLimiter {
       this.#log.warn("connection.dropped", { reason: "idle at the connection limit", peer: oldest?.peer });
       oldest?.destroy();
     }
+    this.#budget?.add(connection, this.#log);
     this.#idle.add(connection);
   }
 
-  /** Returns the limit that one more active connection would exceed, overall or for this peer and account. */
-  refusal(peer = "", account = peer): Fault<"LIMIT"> | undefined {
-    const { connectionsMax, connectionsPerAddressMax: perAddress } = this.#limits;
-    let reason: string | undefined;
-    if (this.#active.size >= connectionsMax) reason = `the limit is ${connectionsMax} (--connections-max)`;
-    else if ((this.#activeByAddress.get(peer) ?? 0) >= perAddress) {
-      reason = `the limit is ${perAddress} per address (--connections-per-address-max)`;
-    } else if (account !== peer) reason = this.#activeBySubject.refusal(account);
+  /** Returns the limit that one more active connection would exceed, overall or for its peer and account. */
+  refusal(
+    { peer, descriptors }: Omit<Evictable, "destroy"> = ANY_CLIENT,
+    account = peer,
+  ): Fault<"LIMIT"> | undefined {
+    const reason = this.#countRefusal(peer, account) ?? this.#descriptorRefusal(peer, account, descriptors);
     return reason ? { code: "LIMIT", message: `Too many connections: ${reason}.` } : undefined;
+  }
+
+  #countRefusal(peer: string, account: string): string | undefined {
+    const { connectionsMax, connectionsPerAddressMax: perAddress } = this.#limits;
+    if (this.#active.size >= connectionsMax) {
+      return `the limit is ${connectionsMax} (${this.#names.connectionsMax})`;
+    }
+    if ((this.#activeByAddress.get(peer) ?? 0) >= perAddress) {
+      return `the limit is ${perAddress} per address (${this.#names.connectionsPerAddressMax})`;
+    }
+    return account === peer ? undefined : this.#activeBySubject.refusal(account);
+  }
+
+  #descriptorRefusal(peer: string, account: string, count: number): string | undefined {
+    const budget = this.#budget;
+    if (!budget) return undefined;
+    const quotaRefusal = (owner: string) =>
+      budget.quotaRefusal(owner, (this.#descriptorsByAccount.get(owner) ?? 0) + count);
+    const { connectionsMax, connectionsPerAddressMax } = this.#limits;
+    // Behind a proxy, the operator lets one address have all connections.
+    const hasAddressQuota = connectionsPerAddressMax < connectionsMax;
+    return budget.refusal(count) ?? (hasAddressQuota ? quotaRefusal(peer) : undefined) ??
+      (account === peer ? undefined : quotaRefusal(account));
   }
 
   /**
@@ -74,13 +112,18 @@ export class ConnectionLimiter {
    */
   activate(connection: Evictable, account: string, isResume = false): Fault<"LIMIT"> | undefined {
     this.deactivate(connection);
-    const { connectionsMax } = this.#limits;
-    const isExempt = isResume && this.#active.size < connectionsMax + spareConnections(connectionsMax) / 2;
-    const refusal = isExempt ? undefined : this.refusal(connection.peer, account);
+    const refusal = isResume && this.#fitsResume(connection) ? undefined : this.refusal(connection, account);
     if (refusal || !this.#idle.delete(connection)) return refusal;
     this.#active.set(connection, account);
-    this.#count(connection.peer, account, 1);
+    this.#budget?.activate(connection);
+    this.#count(connection, account, 1);
     return undefined;
+  }
+
+  #fitsResume({ descriptors }: Evictable): boolean {
+    const { connectionsMax } = this.#limits;
+    return this.#active.size < connectionsMax + spareConnections(connectionsMax) / 2 &&
+      this.#budget?.fitsResume(descriptors) !== false;
   }
 
   /** Makes an active connection the newest idle one. An idle connection keeps its position. */
@@ -88,7 +131,8 @@ export class ConnectionLimiter {
     const account = this.#active.get(connection);
     if (account === undefined) return;
     this.#active.delete(connection);
-    this.#count(connection.peer, account, -1);
+    this.#budget?.deactivate(connection);
+    this.#count(connection, account, -1);
     this.#idle.add(connection);
   }
 
@@ -100,14 +144,21 @@ export class ConnectionLimiter {
   /** Forgets a connection. Idempotent. */
   remove(connection: Evictable): void {
     this.deactivate(connection);
-    this.#idle.delete(connection);
+    if (this.#idle.delete(connection)) this.#budget?.remove(connection);
   }
 
-  #count(peer: string, account: string, change: 1 | -1): void {
-    const count = (this.#activeByAddress.get(peer) ?? 0) + change;
-    assert(count >= 0, "only an active connection is deactivated");
-    if (count === 0) this.#activeByAddress.delete(peer);
-    else this.#activeByAddress.set(peer, count);
-    if (account !== peer) this.#activeBySubject.add(account, change);
+  #count({ peer, descriptors }: Evictable, account: string, change: 1 | -1): void {
+    addTo(this.#activeByAddress, peer, change);
+    addTo(this.#descriptorsByAccount, peer, change * descriptors);
+    if (account === peer) return;
+    this.#activeBySubject.add(account, change);
+    addTo(this.#descriptorsByAccount, account, change * descriptors);
   }
+}
+
+function addTo(counts: Map<string, number>, key: string, change: number): void {
+  const count = (counts.get(key) ?? 0) + change;
+  assert(count >= 0, "only an active connection is deactivated");
+  if (count === 0) counts.delete(key);
+  else counts.set(key, count);
 }

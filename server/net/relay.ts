@@ -6,8 +6,9 @@
  * @module
  */
 import { assert } from "../runtime/assert.ts";
+import { RELAY_DESCRIPTORS } from "../runtime/limits.ts";
 import type { Forwarding } from "../session/session.ts";
-import type { Evictable } from "./limiter.ts";
+import type { Evictable } from "./descriptor_budget.ts";
 import type { Connections } from "./connections.ts";
 import { writeAll } from "../runtime/write_all.ts";
 import { isDisconnect, LINGER_MS, READ_BYTES, type Socket } from "./socket.ts";
@@ -18,6 +19,7 @@ const PIPELINE_PAUSE_MS = 1_000;
 
 export class Relay implements Evictable {
   readonly peer: string;
+  readonly descriptors = RELAY_DESCRIPTORS;
   readonly forwarding: Forwarding | undefined;
   /** Whether either side has ended the connection, so that no new response can reach the client. */
   hasHungUp = false;

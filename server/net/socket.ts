@@ -51,6 +51,7 @@ export async function whileIdle<T>(
 ): Promise<T> {
   const idle = {
     peer: socket.remoteAddr.hostname,
+    descriptors: 1,
     destroy() {
       limiter.remove(idle);
       closeQuietly(socket);

@@ -16,6 +16,7 @@ import { closeQuietly, READ_BYTES, type Socket } from "./socket.ts";
 import { detectProtocol, wrongPortResponse } from "./wrong_port.ts";
 
 const OPENING_BRACE = 0x7b;
+const NEWLINE = 0x0a;
 
 export interface TcpOptions {
   readonly connections: Connections;
@@ -28,6 +29,7 @@ export class TcpConnection extends FramedConnection {
   /** Native until the first byte arrives, so a silent peer gets its timeout error in that protocol. */
   handler: ProtocolHandler;
   readonly transport = "tcp";
+  readonly descriptors = 1;
   readonly #socket: Socket;
   readonly #options: TcpOptions;
   readonly #buffer = new Uint8Array(READ_BYTES);
@@ -46,6 +48,10 @@ export class TcpConnection extends FramedConnection {
 
   get isLocal(): boolean | undefined {
     return this.#socket.isLocal;
+  }
+
+  protected override get isProtocolKnown(): boolean {
+    return this.#prefix === undefined;
   }
 
   protected read(): Promise<readonly string[] | undefined> {
@@ -100,7 +106,8 @@ export class TcpConnection extends FramedConnection {
   #selectProtocol(prefix: readonly number[], bytes: Uint8Array): void {
     const { protocols, connections } = this.#options;
     const [first, second] = [...prefix, ...bytes.subarray(0, 2)];
-    this.#prefix = first === OPENING_BRACE || second !== undefined ? undefined : [...bytes];
+    const isKnown = first === OPENING_BRACE || first === NEWLINE || second !== undefined;
+    this.#prefix = isKnown ? undefined : [...bytes];
     if (first === OPENING_BRACE) return;
     if (isGob(second)) {
       this.handler = protocols.legacy(this);

@@ -10,6 +10,8 @@
 import { Buffer } from "node:buffer";
 import { GobEncoder, readGobRequest } from "../api/compat/original.ts";
 import { CLOSE, type CloseCode, type HandlerFactory, type ProtocolHandler } from "../api/protocol_handler.ts";
+import { RELAY_DESCRIPTORS } from "../runtime/limits.ts";
+import { within } from "../runtime/within.ts";
 import type { Connections } from "./connections.ts";
 import { FramedConnection } from "./framed_connection.ts";
 import type { Relay } from "./relay.ts";
@@ -45,11 +47,13 @@ export function upgrade(request: Request, options: WebSocketOptions): Response {
 class WebSocketConnection extends FramedConnection {
   readonly handler: ProtocolHandler;
   readonly transport = "websocket";
+  readonly descriptors = RELAY_DESCRIPTORS;
   readonly #socket: WebSocket;
   readonly #relay: Relay;
   readonly #acceptsGob: boolean;
-  /** Responses use the encoding of the latest request. */
-  #usesGob = false;
+  /** Responses use the encoding of the latest request. Undefined until the first, if there is a choice. */
+  #encoding: "json" | "gob" | undefined;
+  #wakeWriter: (() => void) | undefined;
   #inbox: string[] = [];
   /** Invalid input that follows the frames in the inbox. */
   #fault: FramedConnection["inputFault"];
@@ -65,6 +69,7 @@ class WebSocketConnection extends FramedConnection {
     this.#socket = socket;
     this.#relay = relay;
     this.#acceptsGob = acceptsGob;
+    this.#encoding = acceptsGob ? undefined : "json";
     this.#deliveredMs = connections.clock.now();
     this.handler = createHandler(this);
     // This connection replaces the relay in the limiter, and has its own timeouts.
@@ -75,6 +80,11 @@ class WebSocketConnection extends FramedConnection {
     socket.onmessage = ({ data }) => this.#onMessage(data);
     socket.onclose = () => this.#onEnd();
     void relay.closed.then(() => this.#onEnd());
+  }
+
+  /** Includes the time for the first request to arrive. */
+  protected override get closeTimeoutMs(): number {
+    return super.closeTimeoutMs + (this.#encoding ? 0 : this.connections.limits.helloTimeoutMs);
   }
 
   protected async read(): Promise<readonly string[] | undefined> {
@@ -91,13 +101,22 @@ class WebSocketConnection extends FramedConnection {
 
   protected async write(frames: readonly string[]): Promise<void> {
     const socket = this.#socket;
+    if (!this.#encoding) await this.#awaitFirstRequest();
+    if (!this.#encoding) return;
     for (const frame of frames) {
       for (let polls = 0; socket.bufferedAmount > BUFFERED_BYTES_MAX && !this.#hasEnded; polls++) {
         await this.#backOff(polls);
       }
       if (this.#hasEnded || socket.readyState !== WebSocket.OPEN) return;
-      socket.send(this.#usesGob ? new GobEncoder().encode(frame) : frame);
+      socket.send(this.#encoding === "gob" ? new GobEncoder().encode(frame) : frame);
     }
+  }
+
+  /** Delays an error that precedes the first request, which shows what the client can read [L-18]. */
+  async #awaitFirstRequest(): Promise<void> {
+    if (this.#hasEnded) return;
+    const woken = new Promise<void>((resolve) => this.#wakeWriter = resolve);
+    await within(woken, this.connections.limits.helloTimeoutMs);
   }
 
   protected closeWrite(code: CloseCode): Promise<void> {
@@ -112,15 +131,18 @@ class WebSocketConnection extends FramedConnection {
   #onMessage(data: string | ArrayBuffer): void {
     this.#undeliveredBytes = 0;
     this.#deliveredMs = this.connections.clock.now();
-    if (this.#fault || !this.isOpen) return;
-    this.#usesGob = this.#acceptsGob && typeof data !== "string";
+    const usesGob = this.#acceptsGob && typeof data !== "string";
+    const isIgnored = this.#fault || !this.isOpen;
+    if (!isIgnored || !this.#encoding) this.#encoding = usesGob ? "gob" : "json";
+    this.#wakeWriter?.();
+    if (isIgnored) return;
     if (Buffer.byteLength(data) > this.connections.limits.frameBytesMax) return this.#rejectOversized();
     let frame: string | undefined;
     if (typeof data === "string") frame = data;
-    else if (this.#usesGob) frame = readGobRequest(new Uint8Array(data));
+    else if (usesGob) frame = readGobRequest(new Uint8Array(data));
     if (frame !== undefined) this.#inbox.push(frame);
     else {
-      const message = `Invalid binary frame: expected ${this.#usesGob ? "a gob request" : "a text frame"}.`;
+      const message = `Invalid binary frame: expected ${usesGob ? "a gob request" : "a text frame"}.`;
       this.#fault = { code: "BAD_REQUEST", message, close: CLOSE.unsupportedData };
     }
     this.#wakeReader?.();
@@ -128,6 +150,7 @@ class WebSocketConnection extends FramedConnection {
 
   #onEnd(): void {
     this.#hasEnded = true;
+    this.#wakeWriter?.();
     this.#wakeReader?.();
     this.#resumeRelay?.();
   }
@@ -156,6 +179,8 @@ class WebSocketConnection extends FramedConnection {
   #rejectOversized(): void {
     const { frameBytesMax } = this.connections.limits;
     const message = `Frame too large: the limit is ${frameBytesMax} bytes (frameBytesMax).`;
+    // The runtime may never deliver the message. Gob requests are short, so it is probably text.
+    this.#encoding ??= "json";
     this.#fault ??= { code: "LIMIT", message, close: CLOSE.tooBig };
     this.#wakeReader?.();
   }

@@ -32,6 +32,7 @@ export interface MetricSources {
       Record<"taken" | "refused" | "slowReaders" | "longFrames" | "failedAccepts", number>
     >;
   };
+  readonly descriptors: { readonly usage: number };
   /** Returns the number of connections that a standby forwards. */
   readonly forwardedCount: () => number;
   /** Returns false on a standby. */
@@ -213,6 +214,11 @@ export const METRICS: readonly Metric[] = [
     ({ etcdMembers }) => etcdMembers.map(({ name, quotaBytes }) => [quotaBytes, name]),
   ),
   gauge("connections", "Open connections, including closing ones.", ({ connections }) => connections.size),
+  gauge(
+    "connection_descriptors_ratio",
+    "The used fraction of the file descriptors for connections.",
+    ({ descriptors }) => descriptors.usage,
+  ),
   counters(
     "connections_total",
     "result",

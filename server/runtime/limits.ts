@@ -122,8 +122,12 @@ export class LimitsError extends Error {
 
 /** How the file descriptor budget is split between connections and lock files. */
 export interface DescriptorPlan {
-  /** Connections to accept: at most the configured limit. */
-  readonly connectionsMax: number;
+  /** The process's soft limit. */
+  readonly openFilesMax: number;
+  /** Descriptors for active connections. */
+  readonly connectionDescriptorsMax: number;
+  /** Whether that is too few for `connectionsMax` connections of the most expensive kind. */
+  readonly isLowered: boolean;
   /** Maximum open lock files, including idle ones, which are evicted first. */
   readonly lockFilesMax: number;
 }
@@ -206,13 +210,31 @@ export function memoryLimit(read: (path: string) => string | undefined): number 
   return Math.min(...[hostBytes, ...paths.map((path) => Number(read(path)))].filter((bytes) => bytes > 0));
 }
 
-/** Fits the default connection limit to the memory: a slow reader buffers about `outputBytesMax`. */
-export function defaultConnectionsMax(memoryBytes: number): number {
-  return Math.min(DEFAULT_LIMITS.connectionsMax, Math.ceil(memoryBytes / DEFAULT_LIMITS.outputBytesMax));
+/** The limits on the number of connections. */
+export type ConnectionLimit = "connectionsMax" | "connectionsPerAddressMax";
+
+/** Returns the default connection limits for this much memory. A slow reader buffers `outputBytesMax`. */
+export function connectionLimitsFor(memoryBytes: number): Pick<Limits, ConnectionLimit> {
+  const { connectionsMax: max, outputBytesMax } = DEFAULT_LIMITS;
+  const connectionsMax = Math.min(max, Math.ceil(memoryBytes / outputBytesMax));
+  return { connectionsMax, connectionsPerAddressMax: addressQuota(connectionsMax) };
 }
 
-/** An HTTP or WebSocket connection uses the client socket and both ends of the internal relay. */
-export const DESCRIPTORS_PER_CONNECTION = 3;
+/**
+ * An HTTP or WebSocket connection uses the client's socket and both ends of the internal relay. A TCP
+ * connection uses one descriptor, with or without TLS.
+ */
+export const RELAY_DESCRIPTORS = 3;
+
+/** Like {@link spareConnections}, for a limit on the descriptors of connections. */
+export function spareDescriptors(limit: number): number {
+  return RELAY_DESCRIPTORS * spareConnections(Math.floor(limit / RELAY_DESCRIPTORS));
+}
+
+/** Returns the advice for a limit that follows from the open file limit, without a final period. */
+export function openFileAdvice(openFilesMax: number): string {
+  return `Raise the server's open file limit, which is ${openFilesMax} (ulimit -Hn, or LimitNOFILE= in systemd)`;
+}
 
 /** The daemon refuses to start with room for fewer connections or lock files than this. */
 export const DESCRIPTORS_MIN = 16;
@@ -230,43 +252,33 @@ export const DESCRIPTORS_MIN = 16;
  * import { deepEqual } from "node:assert/strict";
  * import { DEFAULT_LIMITS } from "./limits.ts";
  *
- * deepEqual(planDescriptors(1_024, DEFAULT_LIMITS), { connectionsMax: 154, lockFilesMax: 445 });
- * deepEqual(planDescriptors(100_000, DEFAULT_LIMITS), { connectionsMax: 10_000, lockFilesMax: 68_404 });
+ * const { connectionDescriptorsMax, lockFilesMax } = planDescriptors(1_024, DEFAULT_LIMITS);
+ * deepEqual([connectionDescriptorsMax, lockFilesMax], [464, 443]);
  * ```
  */
 export function planDescriptors(softLimit: number, limits: Pick<Limits, "connectionsMax">): DescriptorPlan {
-  const reserved = RESERVED_DESCRIPTORS + DESCRIPTORS_PER_CONNECTION * spareConnections(0);
-  const needed = reserved + 2 * DESCRIPTORS_PER_CONNECTION * DESCRIPTORS_MIN;
+  const reserved = RESERVED_DESCRIPTORS + RELAY_DESCRIPTORS * spareConnections(0);
+  const needed = reserved + 2 * RELAY_DESCRIPTORS * DESCRIPTORS_MIN;
   // The negated comparison also rejects NaN.
   if (!(softLimit >= needed)) {
     throw new LimitsError(
       `The open file limit of ${softLimit} is too low. Raise it to at least ${needed} (ulimit -n).`,
     );
   }
-  const all = Math.min(Math.floor(softLimit), COUNT_MAX);
-  const connectionsMax = Math.min(
-    limits.connectionsMax,
-    Math.floor((all - reserved) / 2 / DESCRIPTORS_PER_CONNECTION),
-  );
-  const sockets = DESCRIPTORS_PER_CONNECTION * (connectionsMax + spareConnections(connectionsMax));
-  const lockFilesMax = all - RESERVED_DESCRIPTORS - sockets;
-  return { connectionsMax, lockFilesMax };
+  const openFilesMax = Math.min(Math.floor(softLimit), COUNT_MAX);
+  const wanted = RELAY_DESCRIPTORS * limits.connectionsMax;
+  const connectionDescriptorsMax = Math.min(wanted, Math.floor((openFilesMax - reserved) / 2));
+  const sockets = connectionDescriptorsMax + spareDescriptors(connectionDescriptorsMax);
+  const lockFilesMax = openFilesMax - RESERVED_DESCRIPTORS - sockets;
+  return {
+    openFilesMax,
+    connectionDescriptorsMax,
+    isLowered: connectionDescriptorsMax < wanted,
+    lockFilesMax,
+  };
 }
 
-/** Returns a per-address quota of three quarters of `connectionsMax`, capped at `max`. */
-export function addressQuota(connectionsMax: number, max = DEFAULT_LIMITS.connectionsPerAddressMax): number {
-  return Math.min(max, Math.ceil(connectionsMax * 3 / 4));
-}
-
-/**
- * Returns the effective per-address connection limit. If the total had to be lowered, lowers the per-address
- * limit too, so that one address still cannot use every connection.
- */
-export function planAddress(
-  { connectionsMax }: DescriptorPlan,
-  configured: Pick<Limits, "connectionsMax" | "connectionsPerAddressMax">,
-): number {
-  const max = configured.connectionsPerAddressMax;
-  const isLowered = connectionsMax < configured.connectionsMax && max < configured.connectionsMax;
-  return isLowered ? addressQuota(connectionsMax, max) : max;
+/** Returns the default per-address limit, which is at most three quarters of `connectionsMax`. */
+export function addressQuota(connectionsMax: number): number {
+  return Math.min(DEFAULT_LIMITS.connectionsPerAddressMax, Math.ceil(connectionsMax * 3 / 4));
 }

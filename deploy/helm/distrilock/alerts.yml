@@ -112,6 +112,15 @@ groups:
           summary: "{{ $labels.instance }} refused or failed to accept connections"
           runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-client-cannot-connect
 
+      - alert: DistrilockDescriptorsNearLimit
+        # With enough descriptors, only the next alert applies.
+        expr: distrilock_connection_descriptors_ratio > 0.8 unless on (instance, job) distrilock_connections / on (instance, job) distrilock_limit{limit="connectionsMax"} > 0.8
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors for connections"
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-client-cannot-connect
+
       - alert: DistrilockConnectionsNearLimit
         expr: distrilock_connections / on (instance, job) distrilock_limit{limit="connectionsMax"} > 0.8
         for: 10m

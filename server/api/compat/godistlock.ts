@@ -399,7 +399,7 @@ function newestFence({ state, external }: Described): number | undefined {
   return fences.length > 0 ? Math.max(...fences) : undefined;
 }
 
-function errorLine(nonce: string, { code, message }: Fault): string {
+export function errorLine(nonce: string, { code, message }: Fault): string {
   return `ERR ${nonce} ${code} ${message}`;
 }
 

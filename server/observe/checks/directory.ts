@@ -20,10 +20,10 @@ import { descriptorLimit, type KernelTextCalls, type Libc, type LimitCalls } fro
 import { SYSTEM_CLOCK } from "../../runtime/clock.ts";
 import {
   DEFAULT_LIMITS,
-  DESCRIPTORS_PER_CONNECTION,
   type Limits,
   LimitsError,
   planDescriptors,
+  RELAY_DESCRIPTORS,
 } from "../../runtime/limits.ts";
 import type { Log } from "../../runtime/log.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
@@ -337,14 +337,17 @@ const CONNECTIONS_FRACTION_MIN = 0.9;
 export function assessDescriptors(hard: number, limits: Pick<Limits, "connectionsMax">): Finding {
   const { ok, warn, fail } = findings("open files");
   try {
-    const { connectionsMax, lockFilesMax } = planDescriptors(hard, limits);
-    const text = `${hard}: enough for ${connectionsMax} connections and ${lockFilesMax} lock files`;
+    const { connectionDescriptorsMax, lockFilesMax } = planDescriptors(hard, limits);
+    const connectionsMax = Math.floor(connectionDescriptorsMax / RELAY_DESCRIPTORS);
+    const tcpMax = Math.min(connectionDescriptorsMax, limits.connectionsMax);
+    const text = `${hard}: enough for ${tcpMax} TCP or ${connectionsMax} HTTP connections, ` +
+      `and ${lockFilesMax} lock files`;
     // The default is a generous ceiling, not something the operator asked for.
     const isDefault = limits.connectionsMax === DEFAULT_LIMITS.connectionsMax;
     if (connectionsMax >= (isDefault ? 1_000 : limits.connectionsMax * CONNECTIONS_FRACTION_MIN)) {
       return ok(text);
     }
-    const recommended = 2 * DESCRIPTORS_PER_CONNECTION * limits.connectionsMax + 100;
+    const recommended = 2 * RELAY_DESCRIPTORS * limits.connectionsMax + 100;
     const advice = `raise the hard limit to ${recommended} or more (LimitNOFILE=, ulimit -Hn), or lower ` +
       `--connections-max, which is ${limits.connectionsMax}`;
     return warn(text, advice);

@@ -131,7 +131,7 @@ function clientOf(path: string, name: string): { accessKey: string; ca: string }
   return JSON.parse(Deno.readTextFileSync(`${path}/clients/${name}.json`));
 }
 
-/** Creates the clients `api` and `worker`, and gives both the subject `api`, so that they can share leases. */
+/** Creates the clients `api` and `worker`, both with the subject `api`, as sharing leases requires. */
 async function initWithSharedSubject(path: string): Promise<void> {
   await init(path, "--servers=localhost", "--clients=api,worker");
   const file = `${path}/access-keys`;

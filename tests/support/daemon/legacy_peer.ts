@@ -1,5 +1,5 @@
 /**
- * A client of the original distrilock, over gob on TCP or JSON on a WebSocket. It never reconnects.
+ * A client of the original distrilock, over gob on TCP, or JSON or gob on a WebSocket. It never reconnects.
  *
  * @module
  */
@@ -9,7 +9,7 @@ import { isDisconnect, type Socket } from "../../../server/net/socket.ts";
 import { writeAll } from "../../../server/runtime/write_all.ts";
 import { readVectors } from "../../conformance/vectors.ts";
 import type { DaemonAddress } from "./daemon.ts";
-import { OPCODE, RawWebSocket } from "./raw_web_socket.ts";
+import { OPCODE, RawWebSocket, webSocketBytes } from "./raw_web_socket.ts";
 
 export type LegacyCommand = keyof typeof COMMAND;
 
@@ -38,6 +38,17 @@ export async function connectJson(daemon: DaemonAddress, accessKey?: string): Pr
 export async function connectGob({ tcpPort }: DaemonAddress): Promise<LegacyPeer> {
   return new GobPeer(await Deno.connect({ port: tcpPort }));
 }
+
+export async function connectGobWebSocket(daemon: DaemonAddress, accessKey?: string): Promise<LegacyPeer> {
+  return new GobWebSocketPeer(await RawWebSocket.connect(daemon, "/distrilock", accessKey));
+}
+
+/** The original's three clients. */
+export const LEGACY_CLIENTS = {
+  "gob on TCP": connectGob,
+  "JSON on a WebSocket": connectJson,
+  "gob on a WebSocket": connectGobWebSocket,
+};
 
 class JsonPeer extends LegacyPeer {
   constructor(readonly socket: RawWebSocket) {
@@ -80,8 +91,7 @@ export class GobPeer extends LegacyPeer {
   }
 
   async send(command: LegacyCommand, name: string): Promise<void> {
-    const body = [...REQUEST_TYPE, 2, 1, 1, COMMAND[command], 1, name.length, ...Buffer.from(name), 0];
-    const bytes = Uint8Array.of(...this.#hasDefined ? [] : DEFINITION, body.length, ...body);
+    const bytes = Uint8Array.of(...this.#hasDefined ? [] : DEFINITION, ...encodeRequest(command, name));
     this.#hasDefined = true;
     await writeAll(this.socket, bytes).catch(ignoreDisconnect);
   }
@@ -106,6 +116,37 @@ export class GobPeer extends LegacyPeer {
     if (this.#isOpen) this.socket.close();
     this.#isOpen = false;
   }
+}
+
+/** Each binary frame is a gob stream of its own. */
+class GobWebSocketPeer extends LegacyPeer {
+  constructor(readonly socket: RawWebSocket) {
+    super();
+  }
+
+  send(command: LegacyCommand, name: string): Promise<void> {
+    const payload = Uint8Array.of(...DEFINITION, ...encodeRequest(command, name));
+    return this.socket.write(webSocketBytes({ opcode: OPCODE.binary, payload }));
+  }
+
+  async receive(): Promise<string> {
+    const frame = await this.socket.receive();
+    if (frame?.opcode === OPCODE.text) return "a text frame";
+    if (frame?.opcode !== OPCODE.binary) return "closed";
+    const stream = Buffer.from(frame.payload);
+    let [start, end] = extentAt(stream, 0);
+    while (end < stream.length) [start, end] = extentAt(stream, end);
+    return decodeResponse(stream.subarray(start, end));
+  }
+
+  [Symbol.dispose](): void {
+    this.socket[Symbol.dispose]();
+  }
+}
+
+function encodeRequest(command: LegacyCommand, name: string): number[] {
+  const body = [...REQUEST_TYPE, 2, 1, 1, COMMAND[command], 1, name.length, ...Buffer.from(name), 0];
+  return [body.length, ...body];
 }
 
 function ignoreDisconnect(error: unknown): null {

@@ -32,7 +32,7 @@ function read({ argv = [], env = {}, file }: Sources): Config {
 }
 
 const DEFAULTS: Config = {
-  fitsConnectionsToMemory: true,
+  limitsToFit: ["connectionsMax", "connectionsPerAddressMax"],
   address: { host: "127.0.0.1", port: 13_123 },
   httpAddress: { host: "127.0.0.1", port: 13_124 },
   directory: "/state/distrilock",
@@ -166,7 +166,9 @@ const OPTION_CASES: readonly [
 function limits(changed: Partial<Config["limits"]>): Partial<Config> {
   return {
     limits: completeLimits({ ...DEFAULT_LIMITS, ...changed }),
-    fitsConnectionsToMemory: !("connectionsMax" in changed),
+    limitsToFit: "connectionsMax" in changed
+      ? []
+      : DEFAULTS.limitsToFit.filter((limit) => !(limit in changed)),
   };
 }
 

@@ -6,6 +6,8 @@ import { COMMAND, OUTCOME } from "../../../../server/api/compat/original.ts";
 import type { ActiveMessage, ProxyMessage } from "../../../../server/api/compat/original_proxied.ts";
 import { Forwarder } from "../../../../server/cluster/forwarder.ts";
 import { Proxies } from "../../../../server/cluster/proxy.ts";
+import { DescriptorBudget } from "../../../../server/net/descriptor_budget.ts";
+import { DEFAULT_LIMITS, planDescriptors } from "../../../../server/runtime/limits.ts";
 import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
 import { SILENT_LOG } from "../../../../server/runtime/log.ts";
 import { unavailable } from "../../../../server/runtime/refusal.ts";
@@ -33,6 +35,7 @@ async function startActive(flags: readonly string[] = []) {
   const forwarder = new Forwarder({
     active: { ...line!.records![0] as ActiveDaemon, socket: undefined },
     ...{ name: "standby", daemon: "standby", clock: SYSTEM_CLOCK, log: SILENT_LOG, methods: {} },
+    descriptors: new DescriptorBudget(planDescriptors(1_024, DEFAULT_LIMITS)),
     ...{ silenceMsMax: Infinity, drainsInMs: () => undefined, onChange() {} },
   });
   resources.defer(() => forwarder.close());
@@ -162,4 +165,19 @@ Deno.test("[L-9] [L-17] a verify that is pending when a resume reveals the loss 
   proxy.handler.receive(JSON.stringify(request("verify", "a")));
   proxy.deliver({ op: "welcome", held: [] });
   match(proxy.takeFrames(), /^[^}]*"lock not found"[^}]*},close 1008$/);
+});
+
+Deno.test("[I-19] a failed connection to the active daemon returns its descriptors", async () => {
+  const plan = planDescriptors(1_024, DEFAULT_LIMITS);
+  const descriptors = new DescriptorBudget({ ...plan, lockFilesMax: 0 });
+  const forwarder = new Forwarder({
+    active: { host: "127.0.0.1", port: 1 } as ActiveDaemon,
+    ...{ name: "standby", daemon: "standby", clock: SYSTEM_CLOCK, log: SILENT_LOG, methods: {} },
+    ...{ descriptors, silenceMsMax: Infinity, drainsInMs: () => undefined, onChange() {} },
+  });
+  for (const kind of ["tcp", "proxy"] as const) {
+    equal(await forwarder.connect(kind, "peer", 1_000), undefined);
+  }
+  await forwarder.close();
+  equal(descriptors.usage, 0);
 });

@@ -7,7 +7,7 @@ import {
   LimitsError,
   planDescriptors,
   RESERVED_DESCRIPTORS,
-  spareConnections,
+  spareDescriptors,
 } from "../../../../server/runtime/limits.ts";
 
 Deno.test("DEFAULT_LIMITS match the documentation", () => {
@@ -40,20 +40,20 @@ Deno.test("DEFAULT_LIMITS match the documentation", () => {
   });
 });
 
-const PLANS: readonly [softLimit: number, requested: number, connectionsMax: number, lockFilesMax: number][] =
-  [
-    [192, 10_000, 16, 48],
-    [1_024, 10_000, 154, 445],
-    [1_024, 100, 100, 613],
-    [1_024, 1, 1, 925],
-    [1_048_576, 10_000, 10_000, 1_016_980],
-    [Infinity, 10_000, 10_000, 2 ** 31 - 1 - 31_596],
-  ];
+const PLANS: readonly [softLimit: number, requested: number, connections: number, lockFiles: number][] = [
+  [192, 10_000, 48, 48],
+  [1_024, 10_000, 464, 443],
+  [1_024, 100, 300, 613],
+  [1_024, 1, 3, 925],
+  [1_048_576, 10_000, 30_000, 1_016_980],
+  [Infinity, 10_000, 30_000, 2 ** 31 - 1 - 31_596],
+];
 
 Deno.test("planDescriptors divides the soft limit between connections and lock files", async (t) => {
-  for (const [softLimit, requested, connectionsMax, lockFilesMax] of PLANS) {
+  for (const [softLimit, requested, ...expected] of PLANS) {
     await t.step(`${requested} connections of ${softLimit} descriptors`, () => {
-      deepEqual(planDescriptors(softLimit, { connectionsMax: requested }), { connectionsMax, lockFilesMax });
+      const plan = planDescriptors(softLimit, { connectionsMax: requested });
+      deepEqual([plan.connectionDescriptorsMax, plan.lockFilesMax], expected);
     });
   }
 });
@@ -78,10 +78,10 @@ Deno.test("planDescriptors stays between the minimum and the soft limit", () => 
       fc.integer({ min: 1, max: 2 ** 31 - 1 }),
       (soft, requested) => {
         const plan = planDescriptors(soft, { connectionsMax: requested });
-        const spare = spareConnections(plan.connectionsMax);
-        equal(3 * (plan.connectionsMax + spare) + plan.lockFilesMax, soft - RESERVED_DESCRIPTORS);
-        ok(plan.connectionsMax <= requested);
-        ok(plan.connectionsMax >= Math.min(requested, DESCRIPTORS_MIN));
+        const { connectionDescriptorsMax: max } = plan;
+        equal(max + spareDescriptors(max) + plan.lockFilesMax, soft - RESERVED_DESCRIPTORS);
+        ok(max <= 3 * requested);
+        ok(max >= 3 * Math.min(requested, DESCRIPTORS_MIN));
         ok(plan.lockFilesMax >= DESCRIPTORS_MIN);
       },
     ),
