@@ -16,6 +16,7 @@ import { closeQuietly, READ_BYTES, type Socket } from "./socket.ts";
 import { detectProtocol, wrongPortResponse } from "./wrong_port.ts";
 
 const OPENING_BRACE = 0x7b;
+const NEWLINE = 0x0a;
 
 export interface TcpOptions {
   readonly connections: Connections;
@@ -50,6 +51,15 @@ export class TcpConnection extends FramedConnection {
 
   get presence(): Disposable | undefined {
     return this.#socket.presence;
+  }
+
+  /** The socket, and the file of a local client's {@link presence}. */
+  get descriptors(): number {
+    return this.presence ? 2 : 1;
+  }
+
+  protected override get isProtocolKnown(): boolean {
+    return this.#prefix === undefined;
   }
 
   protected read(): Promise<readonly string[] | undefined> {
@@ -104,7 +114,8 @@ export class TcpConnection extends FramedConnection {
   #selectProtocol(prefix: readonly number[], bytes: Uint8Array): void {
     const { protocols, connections } = this.#options;
     const [first, second] = [...prefix, ...bytes.subarray(0, 2)];
-    this.#prefix = first === OPENING_BRACE || second !== undefined ? undefined : [...bytes];
+    const isKnown = first === OPENING_BRACE || first === NEWLINE || second !== undefined;
+    this.#prefix = isKnown ? undefined : [...bytes];
     if (first === OPENING_BRACE) return;
     if (isGob(second)) {
       this.handler = protocols.legacy(this);
