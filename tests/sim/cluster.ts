@@ -54,6 +54,7 @@ export class Cluster implements Deployment {
   hasLostState = false;
   /** How often a daemon has applied the recovery rule. */
   recoveries = 0;
+  recoveredAtMs = -Infinity;
   drainTimedOutAtMs = -Infinity;
 
   constructor(readonly world: World, readonly store: StoreKind) {
@@ -86,6 +87,7 @@ export class Cluster implements Deployment {
   onRecovery(cause: unknown): void {
     this.world.check(this.hasLostState, `A daemon has paused its grants without a loss (${cause}).`);
     this.recoveries++;
+    this.recoveredAtMs = this.world.nowMs;
   }
 
   isHalfOpen(process: Process): boolean {

@@ -5,6 +5,7 @@
  */
 import { LOCK_READ, LOCK_TO_END, LOCK_WRITE } from "../../ffi/file_calls.ts";
 import { UNSYNCED_GRACE_MS_MAX } from "../../server/store/directory/local/journal.ts";
+import { UNKNOWN_GRACE_MS } from "../../server/store/recovery.ts";
 import type { Checker } from "../support/model/checker.ts";
 import { NAMES } from "../support/model/workload.ts";
 import type { Cluster } from "./cluster.ts";
@@ -49,6 +50,7 @@ export class ExternalProgram {
     if (!term?.process.isAlive || term.process.isTerminating || disk.hasFailed) return false;
     // The recovery pause protects the holders of lost locks only from other clients.
     if (world.nowMs < this.checker.powerLostAtMs + UNSYNCED_GRACE_MS_MAX) return false;
+    if (world.nowMs < this.cluster.recoveredAtMs + UNKNOWN_GRACE_MS) return false;
     if (isLocal) return world.nowMs > term.sinceMs + RELOCK_MS.local;
     return world.nowMs > Math.max(term.sinceMs, this.checker.faultsUntilMs) + RELOCK_MS.nfs;
   }
