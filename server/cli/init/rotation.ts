@@ -6,6 +6,7 @@
  */
 import { createPrivateKey, X509Certificate } from "node:crypto";
 import { UsageError } from "../../../client/cli/command.ts";
+import { printMessage } from "../../../client/cli/output.ts";
 import type { ClientConfig } from "../../../client/typescript/client_config.ts";
 import { accessKeyDigest, newAccessKey, parseAccessKeys } from "../../auth/access_keys.ts";
 import { createCa, type Identity } from "../../net/certificates.ts";
@@ -104,6 +105,26 @@ export function revokeOldKeys(
     );
   }
   directory.write("access-keys", lines.filter((line) => !old.includes(line)).join("\n"));
+  reportUnknownKeys(directory, parseAccessKeys(current)[0]!.subject, clients);
+}
+
+/** Warns of a subject's keys that belong to no known client, because the leaked key may be among them. */
+function reportUnknownKeys(
+  directory: Directory,
+  subject: string,
+  clients: ReadonlyMap<string, ClientConfig>,
+): void {
+  const inUse = [...clients.values()].map(({ accessKey = "" }) => digestOf(accessKey));
+  const known = new Set(["", ...inUse, ...[...readIssuedKeys(directory).values()].flat()]);
+  const unknown = directory.read("access-keys").split("\n")
+    .filter((line) => parseAccessKeys(line)[0]?.subject === subject)
+    .map(digestOfLine)
+    .filter((digest) => !known.has(digest));
+  if (unknown.length === 0) return;
+  printMessage(
+    `These keys of the subject "${subject}" belong to no known client, and are still valid: ` +
+      `${unknown.join(", ")}. To revoke one, delete its line from ${directory.path("access-keys")}.`,
+  );
 }
 
 function currentLine(directory: Directory, name: string, { accessKey = "" }: ClientConfig): string {

@@ -197,6 +197,19 @@ Deno.test("init revokes the key of a client whose file was deleted and created a
   doesNotMatch(await init(path, "--new-key=app", "--revoke-old-keys=app"), /run init with/);
 });
 
+Deno.test("a revocation reports the keys of the client's subject that init cannot attribute", async () => {
+  using directory = temporaryDirectory();
+  const { path } = directory;
+  await initWithSharedSubject(path);
+  const revoke = async () =>
+    (await runCommand("", ["init", path, "--new-key=api", "--revoke-old-keys=api"])).errors;
+  doesNotMatch(await revoke(), /still valid/);
+  const forgotten = accessKeyDigest(clientOf(path, "api").accessKey).toString("hex");
+  await init(path, "--new-key=api");
+  Deno.removeSync(`${path}/issued-keys.json`);
+  match(await revoke(), new RegExp(`still valid: sha256:${forgotten}\\. `));
+});
+
 Deno.test("init replaces the CA only in order, and gives a returning server a new key", async () => {
   using directory = temporaryDirectory();
   const { path } = directory;
