@@ -104,7 +104,9 @@ export class Daemon {
       history,
       certificateExpires: () => this.#ports?.certificateExpires ?? Infinity,
       addresses: () => this.#ports?.addresses,
-      tunePort: (port) => void libc?.tuneSocket(port, peerTimeoutMs, SOCKET_BUFFER_BYTES),
+      tunePort(port, options) {
+        libc?.tuneSocket(port, options?.keepsStalledPeers ? 0 : peerTimeoutMs, SOCKET_BUFFER_BYTES);
+      },
       requestDrain: () => void this.drain(true).catch(onBroken),
     };
     if ("reopen" in audit) this.#reloads.add("audit", () => this.#context.audit.reopen?.());

@@ -43,8 +43,9 @@ export interface DirectoryOptions extends
  * path is resolved against the current working directory.
  *
  * Locks are released as soon as this process exits, and are kept while its event loop is blocked, unless
- * the daemon is replaced meanwhile and `grace` runs out. `lock.held` is correct even in code that never
- * yields. Like a client with `unref`, it keeps the process alive only while a request is pending.
+ * the daemon is replaced meanwhile and `grace` runs out. Unless `grace` is 0, `lock.held` is correct even in
+ * code that never yields. Like a client with `unref`, it keeps the process alive only while a request is
+ * pending.
  *
  * Requires `--allow-read` and `--allow-write` for the directory, `--allow-net=127.0.0.1`, and `--allow-run`
  * to start the daemon. A program built with `deno compile` cannot start one, so run `distrilock serve` for

@@ -130,7 +130,7 @@ export interface ServiceContext {
   /** See `HealthSources`. */
   readonly memberFault?: () => string | undefined;
   /** Applies the daemon's socket options to the connections of a listening port. */
-  tunePort(port: number): void;
+  tunePort(port: number, options?: { readonly keepsStalledPeers: boolean }): void;
   /** Starts shutting the daemon down, at an administrator's request. */
   requestDrain(): void;
   /** See `DaemonOptions.onBroken`. */

@@ -151,7 +151,9 @@ export class ClusterNode {
     const { peer: { host, listenHost, port }, tls } = this.#options = options;
     const secureContext = tls && createSecureContext({ cert: tls.certificate, key: tls.key });
     this.#listener = new Listener("peer", { host: listenHost, port }, secureContext);
-    context.tunePort(this.#listener.addr.port);
+    // A peer on this host that stops reading is blocked, not gone. If the kernel dropped its connection, the
+    // daemon would take that for its exit, and free locks that it still relies on [P-160].
+    context.tunePort(this.#listener.addr.port, { keepsStalledPeers: this.#isLocal });
     const published = tls && { certificate: tls.certificate, hostname: tls.hostname };
     const hasAccessKeys = config.accessKeys !== null;
     const validityMs = context.limits.clusterValidityMs;
