@@ -227,7 +227,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
 
   /** Applies the connection limits. If one is exceeded, rejects the hello, closes, and returns false. */
   #admit(id: number, { account }: Access, isResume = false): boolean {
-    const limitError = this.#channel.admit(account, isResume);
+    const limitError = this.#channel.admit(account, isResume, this.#channel.transport);
     if (!limitError) return true;
     this.#refuse(id, limitError);
     this.#channel.close(CLOSE.policy);

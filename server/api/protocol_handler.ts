@@ -76,8 +76,11 @@ export interface Channel {
   readonly isGated?: boolean;
   /** The approximate size of the buffered output, excluding a write in progress. */
   readonly unsentBytes: number;
-  /** Counts the connection against the limits of [P-61], or returns the limit that it would exceed. */
-  admit(account: string, isResume?: boolean): Fault | undefined;
+  /**
+   * Counts the connection against the limits of [P-61], or returns the limit that it would exceed. If the
+   * session can outlive this daemon, `resumesOver` is the transport that its client uses.
+   */
+  admit(account: string, isResume?: boolean, resumesOver?: string): Fault | undefined;
   /**
    * Sends one frame. Does nothing once the connection is closing. A frame without a `delivery`
    * is held for as long as the daemon stays active.

@@ -304,6 +304,8 @@ class Proxy implements ProtocolHandler {
       onClose: () => isCurrent() && this.#dropUpstream(),
     });
     if (!transport) return;
+    // To make room for the connection, the daemon may have evicted this proxy's own client.
+    if (this.#state === "ended") return transport.close();
     const [session, sinceMs] = [this.#session, clock.now()];
     this.#upstream = { transport, sinceMs, isWelcomed: false, pingedMs: sinceMs };
     if (this.#state === "ending") return this.#send({ op: "bye", session });

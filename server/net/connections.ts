@@ -11,7 +11,7 @@ import type { Fault } from "../../client/protocol/codes.ts";
 import { CLOSE, type ProtocolHandler } from "../api/protocol_handler.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Timers } from "../runtime/deadlines.ts";
-import type { Limits } from "../runtime/limits.ts";
+import { type Limits, RELAY_DESCRIPTORS } from "../runtime/limits.ts";
 import type { Log } from "../runtime/log.ts";
 import { SHUTTING_DOWN } from "../runtime/refusal.ts";
 import type { OutputGate } from "./output_gate.ts";
@@ -100,8 +100,14 @@ export class Connections {
   }
 
   /** Implements `Channel.admit`. */
-  admit(connection: Connection, account: string, isResume?: boolean): Fault | undefined {
-    const refusal = this.limiter.activate(connection, account, isResume);
+  admit(
+    connection: Connection,
+    account: string,
+    isResume?: boolean,
+    resumesOver?: string,
+  ): Fault | undefined {
+    const afterFailover = resumesOver === undefined ? 0 : descriptorsOf(resumesOver);
+    const refusal = this.limiter.activate(connection, account, isResume, afterFailover);
     if (refusal) this.counts.refused++;
     return refusal;
   }
@@ -192,4 +198,8 @@ export class Connections {
       }
     }
   }
+}
+
+function descriptorsOf(transport: string): number {
+  return transport === "websocket" ? RELAY_DESCRIPTORS : 1;
 }

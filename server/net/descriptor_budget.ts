@@ -80,6 +80,13 @@ export class DescriptorBudget {
     return `they use all ${max} file descriptors that the server has for them. ${this.#advice}`;
   }
 
+  /** Like {@link refusal}, for a standby with the same limits that would need `total` after a failover. */
+  failoverRefusal(total: number): string | undefined {
+    const max = this.#plan.connectionDescriptorsMax;
+    if (total <= max) return undefined;
+    return `after a failover, they would need more than ${max} file descriptors. ${this.#advice}`;
+  }
+
   /** Like {@link refusal}, for an address or subject that would have `total` descriptors. */
   quotaRefusal(account: string, total: number): string | undefined {
     const { connectionDescriptorsMax: max, isLowered } = this.#plan;

@@ -121,8 +121,8 @@ export abstract class FramedConnection implements Connection, Channel {
     this.#destroyInBatch();
   }
 
-  admit(account: string, isResume?: boolean): Fault | undefined {
-    return this.connections.admit(this, account, isResume);
+  admit(account: string, isResume?: boolean, resumesOver?: string): Fault | undefined {
+    return this.connections.admit(this, account, isResume, resumesOver);
   }
 
   async defer(work: () => void): Promise<void> {

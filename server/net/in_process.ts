@@ -102,8 +102,8 @@ class InProcessConnection implements Connection, Channel {
     this.#outbox.push(frame);
   }
 
-  admit(account: string, isResume?: boolean): Fault | undefined {
-    return this.#connections.admit(this, account, isResume);
+  admit(account: string, isResume?: boolean, resumesOver?: string): Fault | undefined {
+    return this.#connections.admit(this, account, isResume, resumesOver);
   }
 
   async defer(work: () => void): Promise<void> {

@@ -40,6 +40,9 @@ export class ConnectionLimiter {
   readonly #active = new Map<Evictable, string>();
   readonly #activeByAddress = new Map<string, number>();
   readonly #activeBySubject: Quotas;
+  /** The descriptors that each active connection needs at the next active daemon, if any, and their sum. */
+  readonly #afterFailover = new Map<Evictable, number>();
+  #afterFailoverTotal = 0;
   /** The descriptors of the active connections of each address, and of each subject. */
   readonly #descriptorsByAccount = new Map<string, number>();
 
@@ -79,8 +82,7 @@ export class ConnectionLimiter {
     { peer, descriptors }: Omit<Evictable, "destroy"> = ANY_CLIENT,
     account = peer,
   ): Fault<"LIMIT"> | undefined {
-    const reason = this.#countRefusal(peer, account) ?? this.#descriptorRefusal(peer, account, descriptors);
-    return reason ? { code: "LIMIT", message: `Too many connections: ${reason}.` } : undefined;
+    return tooMany(this.#countRefusal(peer, account) ?? this.#descriptorRefusal(peer, account, descriptors));
   }
 
   #countRefusal(peer: string, account: string): string | undefined {
@@ -109,15 +111,32 @@ export class ConnectionLimiter {
   /**
    * Makes a connection active, or returns the limit that prevents it. A client that resumes a session would
    * lose its locks if refused, so resumes may exceed the limits by half of the spare connections.
+   *
+   * `afterFailover` is how many descriptors the client needs at the next active daemon. A standby's proxy
+   * uses one here, but its WebSocket uses three once that standby is active. If those were not counted, the
+   * standby would take over more sessions than it has room for, and refuse their resumes.
    */
-  activate(connection: Evictable, account: string, isResume = false): Fault<"LIMIT"> | undefined {
+  activate(
+    connection: Evictable,
+    account: string,
+    isResume = false,
+    afterFailover = 0,
+  ): Fault<"LIMIT"> | undefined {
     this.deactivate(connection);
-    const refusal = isResume && this.#fitsResume(connection) ? undefined : this.refusal(connection, account);
+    const refusal = isResume && this.#fitsResume(connection)
+      ? undefined
+      : this.refusal(connection, account) ?? this.#failoverRefusal(afterFailover);
     if (refusal || !this.#idle.delete(connection)) return refusal;
     this.#active.set(connection, account);
+    if (afterFailover > 0) this.#afterFailover.set(connection, afterFailover);
+    this.#afterFailoverTotal += afterFailover;
     this.#budget?.activate(connection);
     this.#count(connection, account, 1);
     return undefined;
+  }
+
+  #failoverRefusal(count: number): Fault<"LIMIT"> | undefined {
+    return count === 0 ? undefined : tooMany(this.#budget?.failoverRefusal(this.#afterFailoverTotal + count));
   }
 
   #fitsResume({ descriptors }: Evictable): boolean {
@@ -131,6 +150,8 @@ export class ConnectionLimiter {
     const account = this.#active.get(connection);
     if (account === undefined) return;
     this.#active.delete(connection);
+    this.#afterFailoverTotal -= this.#afterFailover.get(connection) ?? 0;
+    this.#afterFailover.delete(connection);
     this.#budget?.deactivate(connection);
     this.#count(connection, account, -1);
     this.#idle.add(connection);
@@ -154,6 +175,10 @@ export class ConnectionLimiter {
     this.#activeBySubject.add(account, change);
     addTo(this.#descriptorsByAccount, account, change * descriptors);
   }
+}
+
+function tooMany(reason: string | undefined): Fault<"LIMIT"> | undefined {
+  return reason ? { code: "LIMIT", message: `Too many connections: ${reason}.` } : undefined;
 }
 
 function addTo(counts: Map<string, number>, key: string, change: number): void {

@@ -96,7 +96,7 @@ export class ProxiedHandler implements ProtocolHandler, SessionListener {
     } catch (error) {
       return this.#disconnectClient(faultOf(error));
     }
-    const limitError = channel.admit(access.account, hello.isResume);
+    const limitError = channel.admit(access.account, hello.isResume, hello.transport);
     if (limitError) return this.#disconnectClient(limitError);
     const client = { host: channel.peer, ...LEGACY_CLIENT };
     const session = this.#session = sessions.attachProxy(this, client, { ...hello, access });

@@ -174,6 +174,32 @@ for (const kind of ["TCP", "gob on TCP", "the original's WebSocket"] as const) {
   });
 }
 
+Deno.test("[P-61] [I-6] the active daemon admits no more sessions than a standby could take over", async () => {
+  const options = { ...withOpenFiles(1_024), flags: ["--connections-per-address-max=10000"] };
+  await using active = await startDaemonProcess(options);
+  await using standby = await startDaemonProcess({ ...options, directory: active.directory });
+  using stack = new DisposableStack();
+  const proxied = [];
+  for (let index = 0; index < 100; index++) {
+    proxied.push(stack.use(await connectJson(standby)));
+    equal(await proxied[index]!.request("acquire", `legacy-${index}`), "success");
+  }
+  await using clients = new AsyncDisposableStack();
+  const locks = [];
+  // Each proxied WebSocket will use 3 of the standby's 464 descriptors.
+  for (let index = 0; index < 464 - 300; index++) {
+    locks.push(await clients.use(await connect([active.url, standby.url])).acquire(`native/${index}`));
+  }
+  match(stack.use(await KINDS.TCP(active)).response, ADVICE);
+  equal(stack.use(await KINDS["gob on TCP"](active)).response, "success", "this client ends with its daemon");
+
+  active.kill("SIGKILL");
+  for (const lock of locks) ok(await lock.verify());
+  for (const [index, peer] of proxied.entries()) {
+    equal(await peer.request("verify", `legacy-${index}`), "success");
+  }
+});
+
 Deno.test("[P-61] a limit that is lowered to fit the memory says so, at startup and in the error", {
   // Replacing /proc/meminfo requires a mount namespace.
   ignore: Deno.uid() !== 0,

@@ -181,3 +181,25 @@ Deno.test("[I-19] a failed connection to the active daemon returns its descripto
   await forwarder.close();
   equal(descriptors.usage, 0);
 });
+
+Deno.test("[I-19] a proxy whose client is evicted while it connects opens no session", () => {
+  const calls: string[] = [];
+  const proxies = new Proxies({
+    daemon: "standby",
+    hasAccessKeys: false,
+    validForMs: Infinity,
+    validityMs: 10_000,
+    clock: SYSTEM_CLOCK,
+    connect() {
+      handler.onClose();
+      return { send: () => void calls.push("send"), close: () => void calls.push("close") };
+    },
+    unavailable: () => unavailable("test."),
+    batch: (work) => work(),
+    onEmpty() {},
+  });
+  const handler = proxies.create(new ScriptedSessions().channel, undefined);
+  handler.receive(JSON.stringify(request("acquire", "a")));
+  proxies.close();
+  deepEqual(calls, ["close"]);
+});
