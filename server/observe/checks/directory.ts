@@ -170,7 +170,10 @@ function checkWithoutFfi(directory: string, trialPath: string, wallMs: number): 
     const fileSystem = Deno.build.os === "linux"
       ? assessFileSystem(statfsSync(directory).type, undefined)
       : unidentifiedFileSystem("that requires Linux");
-    return [fileSystem, ...probeElection(trialPath), assessClock(wallMs)];
+    const skipped = findings("other checks").skip(
+      "not checked without FFI: mount options, free space, file owners and the open file limit",
+    );
+    return [fileSystem, ...probeElection(trialPath), assessClock(wallMs), skipped];
   } catch (error) {
     return [cannotOpen(directory, errnoOf(error))];
   }
