@@ -4,7 +4,7 @@
  * @module
  */
 import { keepingAlive, STEADY_CLOCK } from "./clock.ts";
-import { QUEUE_POSITION_LOST } from "./connection.ts";
+import { inWholeMs, QUEUE_POSITION_LOST } from "./connection.ts";
 import {
   ConnectionError,
   invalidRequest,
@@ -12,6 +12,7 @@ import {
   LockBusyError,
   LockError,
   LockLostError,
+  rejection,
   withCallerStack,
 } from "./errors.ts";
 import { backoffMs, type Failover, pause } from "./failover.ts";
@@ -57,8 +58,9 @@ import {
   runEnclosed,
   seemsEnclosed,
   shareExplicitly,
-  shareImplicitly,
+  shareOrAcquire,
 } from "./nesting.ts";
+import { checkRequest } from "../protocol/codec.ts";
 import { type Duration, type InMs, inMs } from "../protocol/duration.ts";
 import { BACKUP_CHUNK_BYTES, BREAK_LOCKS_MAX } from "../protocol/limits.ts";
 import type {
@@ -444,6 +446,11 @@ export class Requester {
     const { onYield, onExpiring, signal: _signal, renew: _renew, renewEveryMs: _interval, ...rest } = params;
     checkCallbacks({ onYield, onExpiring }, body);
     if ("within" in rest) throw new TypeError('Option "within" requires a body. Use request().');
+    if ("reentrant" in rest) {
+      throw invalidRequest(
+        'Unknown option "reentrant". To share the outer lock, pass it to request() as { within: lock }.',
+      );
+    }
     // Assign the fields one by one, because spreading into a larger object is slow in V8.
     const fields: Record<string, unknown> = rest;
     if (typeof names !== "object") fields.name = names;
@@ -505,12 +512,33 @@ export class Requester {
     const work = rejectGenerators(body);
     params.signal?.throwIfAborted();
     if (within !== undefined) {
+      this.#validate(names, params);
       return await shareExplicitly(client, within, { ...params, names: [names].flat() }, work);
     }
-    const shared = shareImplicitly(client, names, params, params.owner ?? this.#defaults.owner, work);
-    if (shared) return await shared;
-    const lock = await this.acquire(names, params);
+    const lock =
+      await (seemsEnclosed(client) ? this.#acquireNested(names, params) : this.acquire(names, params));
     return await runHolding(lock, () => runEnclosed(client, lock, work));
+  }
+
+  /** Like {@link acquire}, but may return a share of an enclosing lock. */
+  #acquireNested(names: string | readonly string[], options: AcquireOptions): Promise<Lock> {
+    const { params, fields } = this.#validate(names, options);
+    const attempt: SendAcquire<Lock> = ({ locks }, ...request) => locks.acquire(...request);
+    return shareOrAcquire(
+      this.#failover,
+      names,
+      params,
+      (wait) => this.#retry(fields, { ...params, wait }, attempt),
+    );
+  }
+
+  /** Validates a request that may never be sent, because it can share a lock. */
+  #validate(names: string | readonly string[], options: AcquireOptions) {
+    const params = inMs({ ...options, owner: options.owner ?? this.#defaults.owner }, invalidRequest);
+    const fields = this.#fieldsOf(names, params, undefined);
+    const checked = checkRequest(inWholeMs({ id: 1, op: "acquire", ...fields }));
+    if ("fault" in checked) throw rejection(checked);
+    return { params, fields };
   }
 
   /**
@@ -998,7 +1026,7 @@ export class Client extends Requester implements AsyncDisposable {
    * had crashed. So are all locks if the client is disconnected.
    *
    * Resolves when the server confirms, or after 2 s without a response. In the async context of a running
-   * callback it resolves at once, and {@link closed} tells when it has finished.
+   * callback it resolves at once, and {@link closed} resolves when it has finished.
    */
   close(): Promise<void> {
     const isInBody = seemsEnclosed(this.#failover);

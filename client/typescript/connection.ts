@@ -501,7 +501,7 @@ export class Requests {
 }
 
 /** Rounds durations up, because callers may compute fractions and the protocol requires integers. */
-function inWholeMs(request: Record<string, unknown>): Record<string, unknown> {
+export function inWholeMs(request: Record<string, unknown>): Record<string, unknown> {
   for (const field in request) {
     const ms = request[field];
     const isFraction = typeof ms === "number" && !Number.isInteger(ms);

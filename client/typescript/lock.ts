@@ -234,8 +234,8 @@ export interface Lock extends AsyncDisposable {
    * await lock.convert("EX", { wait: 5_000 });
    * ```
    *
-   * @throws {LockBusyError} if a conflict outlasts `wait`, or at once while the lock is shared by a request
-   * that did not pass it as `within`.
+   * @throws {LockBusyError} if a conflict outlasts `wait`, or at once while another request shares the lock
+   * without having received it as `within`.
    * @throws {LockError} `DEADLOCK` if two conversions wait for each other (see `cycle`), or `BAD_REQUEST` for
    * a multi-name lock.
    * @throws {LockLostError} if the lock was lost. While disconnected, this can take until the end of the
@@ -282,8 +282,9 @@ export interface Lock extends AsyncDisposable {
    * until the session is resumed or its grace period expires. Await the release before you block the event
    * loop, because the request may not be sent until your code yields.
    *
-   * While a nested `request` shares the lock, the call returns at once, and the lock stays held until all of
-   * its bodies have finished.
+   * While a nested `request` shares the lock, the call returns at once, and the lock stays held until that
+   * request has finished. While a request uses this object as `within`, it stays held until all the bodies
+   * that have the object have finished, because the call may come from any of them.
    *
    * @throws {LockLostError} if the lock was already lost, so part of your work ran unprotected.
    * @throws {LockError} if the release failed, for example with `STORE_UNAVAILABLE`. You no longer hold the
@@ -325,24 +326,34 @@ export function markInUse(lock: Lock): void {
 
 /** A lock under which the bodies of several requests can run. See `nesting.ts`. */
 export interface ShareableLock extends Lock {
-  readonly isTree: boolean;
-  /** Whether a request of `owner`, which may come from an unrelated task, can safely share the lock. */
-  admitsUnrelated(owner: string | undefined): boolean;
+  /** False once the bodies that have this object have given up the lock, even if other readers keep it. */
+  readonly isActive: boolean;
+  /** The lock as the server knows it. */
+  readonly granted: SessionLock;
   /** Records whether the body that the lock was acquired for is running. */
   setBodyRunning(isRunning: boolean): void;
-  /** Keeps the lock held until the returned function is called, which performs a deferred release. */
-  addSharer(sharer: Sharer): () => Promise<void>;
-}
-
-/** The running body of a request that uses the lock of another. */
-interface Sharer {
-  /** Whether it has found the lock in its async context, so that the holder may know nothing of it. */
-  readonly isImplicit: boolean;
+  /** Keeps the lock for a request with `within`. The returned function performs a deferred release. */
+  addSharer(): () => Promise<void>;
 }
 
 /** Returns undefined if `value` is not a lock of a session. */
 export function asShareable(value: unknown): ShareableLock | undefined {
-  return value instanceof SessionLock ? value : undefined;
+  return value instanceof SessionLock || value instanceof Share ? value : undefined;
+}
+
+/** Throws unless `lock` is held, and its bodies have not given it up. */
+export function assertActive({ granted, isActive, name }: ShareableLock): void {
+  granted.assertHeld();
+  if (!isActive) throw alreadyReleased(name);
+}
+
+function alreadyReleased(name: string): LockError {
+  return new LockError({ code: "NOT_HELD", message: `Lock "${name}" was already released.` });
+}
+
+/** Whether `options` limit the hold or listen to the lock, which cannot apply to just one of its sharers. */
+export function hasHoldOptions({ maxHold, ttl, onYield, onExpiring }: AcquireOptions): boolean {
+  return (maxHold ?? ttl ?? onYield ?? onExpiring) !== undefined;
 }
 
 /** Release callbacks by lock. Leader election needs them because `lock.signal` does not abort on release. */
@@ -423,10 +434,12 @@ class SessionLock implements ShareableLock {
   /** Whether the holder's own work is running, as opposed to that of a sharer. */
   #isInUse = false;
   #isBodyRunning = false;
-  /** Undefined while there is none. */
-  #sharers: Set<Sharer> | undefined;
-  /** Whether `release` was called while the lock had sharers. */
-  #isReleaseDeferred = false;
+  /** The number of running requests that have passed this object as `within`. */
+  #sharerCount = 0;
+  /** The number of active {@link Share}s. */
+  #shareCount = 0;
+  /** A release is "requested" while it waits for bodies with this object, and "due" if only shares remain. */
+  #deferredRelease: "requested" | "due" | undefined;
 
   constructor(grant: GrantResponse, locks: Locks, options: InMs<AcquireOptions>, times: GrantTimes) {
     this.name = grant.name;
@@ -516,15 +529,16 @@ class SessionLock implements ShareableLock {
   assertHeld(): void {
     if (this.held) return;
     if (this.#loss) throw withCallerStack(this.#loss);
-    throw new LockError({ code: "NOT_HELD", message: `Lock "${this.name}" was already released.` });
+    throw alreadyReleased(this.name);
   }
 
-  async convert(mode: ModeName, options: ConvertOptions = {}): Promise<void> {
+  async convert(mode: ModeName, options: ConvertOptions = {}, isShare = false): Promise<void> {
     const { wait, signal } = inMs(checkedOptions(options, ["wait", "signal"]), invalidRequest);
     signal?.throwIfAborted();
     this.assertHeld();
     // The server sees one holder, so it would let a reader become a writer beside the other reader.
-    if (parseMode(mode) !== this.mode && [...this.#sharers ?? []].some(({ isImplicit }) => isImplicit)) {
+    const isAlone = isShare ? this.#shareCount === 1 && !this.isActive : this.#shareCount === 0;
+    if (parseMode(mode) !== this.mode && !isAlone) {
       const message = `Cannot convert lock "${this.name}": another request shares it. ` +
         "Retry later, or pass the lock to nested requests as { within: lock }.";
       throw rejection({ code: "BUSY", message });
@@ -608,6 +622,24 @@ class SessionLock implements ShareableLock {
     return this.#options.tree ?? false;
   }
 
+  get granted(): SessionLock {
+    return this;
+  }
+
+  get isActive(): boolean {
+    return this.#deferredRelease !== "due";
+  }
+
+  /** Whether the body that acquired the lock has finished or released it. */
+  get isHolderDone(): boolean {
+    return !this.#isBodyRunning || this.#deferredRelease !== undefined;
+  }
+
+  get hasHoldOptions(): boolean {
+    return hasHoldOptions(this.#options);
+  }
+
+  /** Whether a request of `owner`, which may come from an unrelated task, can safely share the lock. */
   admitsUnrelated(owner: string | undefined): boolean {
     // A sharer can keep the lock after its owner has moved on. The server would still count the lock as that
     // owner's, and report a deadlock that does not exist.
@@ -619,18 +651,35 @@ class SessionLock implements ShareableLock {
     this.#isBodyRunning = isRunning;
   }
 
-  addSharer(sharer: Sharer): () => Promise<void> {
-    const sharers = this.#sharers ??= new Set();
-    sharers.add(sharer);
+  addSharer(): () => Promise<void> {
+    this.#sharerCount++;
     this.#reportUse();
-    return async () => {
-      sharers.delete(sharer);
-      if (sharers.size > 0) return;
-      this.#sharers = undefined;
-      // All bodies have the same object, so the call to `release` may have come from a sharer.
-      if (this.#isReleaseDeferred && !this.#isBodyRunning) await this.#dispose();
-      else this.#reportUse();
+    return () => {
+      this.#sharerCount--;
+      // These bodies have the same object, so the call to `release` may have come from a sharer.
+      const isLast = this.#sharerCount === 0 && !this.#isBodyRunning;
+      if (isLast && this.#deferredRelease) this.#deferredRelease = "due";
+      return this.#releaseIfDue();
     };
+  }
+
+  /** Returns the lock for a reader that has found it in its async context. */
+  share(): Lock {
+    this.#shareCount++;
+    this.#reportUse();
+    return new Share(this, () => {
+      this.#shareCount--;
+      return this.#releaseIfDue();
+    });
+  }
+
+  get #isShared(): boolean {
+    return this.#sharerCount + this.#shareCount > 0;
+  }
+
+  async #releaseIfDue(): Promise<void> {
+    if (this.isActive || this.#isShared) this.#reportUse();
+    else await this.#dispose();
   }
 
   setInUse(isInUse: boolean): void {
@@ -640,14 +689,14 @@ class SessionLock implements ShareableLock {
 
   #reportUse(): void {
     const { inUse, onWorkStopped } = this.#locks;
-    const isInUse = this.#isInUse || this.#sharers !== undefined;
+    const isInUse = this.#isInUse || this.#isShared;
     if (isInUse && this.#state.name === "held") inUse.set(this.id, this);
     else if (!isInUse && inUse.delete(this.id)) onWorkStopped(this.id);
   }
 
   release(): Promise<void> {
-    if (this.#sharers === undefined) return this.releaseNow();
-    this.#isReleaseDeferred = true;
+    if (!this.#isShared) return this.releaseNow();
+    this.#deferredRelease = this.#sharerCount > 0 ? "requested" : "due";
     if (this.held) return Promise.resolve();
     const lost = Promise.reject(withCallerStack(this.#loss!));
     // Avoid an unhandled rejection if the caller does not await the release.
@@ -907,6 +956,154 @@ class SessionLock implements ShareableLock {
       if (!(error instanceof LockError) || error.code !== "NOT_HELD") throw withCallerStack(error as Error);
       end();
     }
+  }
+}
+
+/**
+ * The lock of a reader that shares a lock implicitly. The reader may be unrelated to the holder, so it has an
+ * object of its own, whose release gives up only this share.
+ */
+class Share implements ShareableLock {
+  readonly granted: SessionLock;
+  readonly #leave: () => Promise<void>;
+  #isBodyRunning = false;
+  /** The number of running requests that have passed this object as `within`. */
+  #sharerCount = 0;
+  #released: Promise<void> | undefined;
+
+  constructor(granted: SessionLock, leave: () => Promise<void>) {
+    this.granted = granted;
+    this.#leave = leave;
+  }
+
+  get name(): Lock["name"] {
+    return this.granted.name;
+  }
+
+  get names(): Lock["names"] {
+    return this.granted.names;
+  }
+
+  get mode(): Lock["mode"] {
+    return this.granted.mode;
+  }
+
+  get token(): Lock["token"] {
+    return this.granted.token;
+  }
+
+  get tokens(): Lock["tokens"] {
+    return this.granted.tokens;
+  }
+
+  get slot(): Lock["slot"] {
+    return this.granted.slot;
+  }
+
+  get slots(): Lock["slots"] {
+    return this.granted.slots;
+  }
+
+  get guarantee(): Lock["guarantee"] {
+    return this.granted.guarantee;
+  }
+
+  get id(): Lock["id"] {
+    return this.granted.id;
+  }
+
+  get session(): Lock["session"] {
+    return this.granted.session;
+  }
+
+  get signal(): Lock["signal"] {
+    return this.granted.signal;
+  }
+
+  get expires(): Lock["expires"] {
+    return this.granted.expires;
+  }
+
+  get value(): Lock["value"] {
+    return this.granted.value;
+  }
+
+  get values(): Lock["values"] {
+    return this.granted.values;
+  }
+
+  get [Symbol.toStringTag](): string {
+    return "Lock";
+  }
+
+  get isActive(): boolean {
+    return this.#released === undefined;
+  }
+
+  get held(): boolean {
+    return this.isActive && this.granted.held;
+  }
+
+  remaining(): number {
+    return this.held ? this.granted.remaining() : 0;
+  }
+
+  assertHeld(): void {
+    assertActive(this);
+  }
+
+  async convert(mode: ModeName, options?: ConvertOptions): Promise<void> {
+    this.assertHeld();
+    await this.granted.convert(mode, options, true);
+  }
+
+  async renew(ttl?: Duration, options?: RenewOptions): Promise<void> {
+    this.assertHeld();
+    await this.granted.renew(ttl, options);
+  }
+
+  async verify(): Promise<boolean> {
+    return this.held && await this.granted.verify();
+  }
+
+  async setValue(text: string): Promise<void> {
+    this.assertHeld();
+    await this.granted.setValue(text);
+  }
+
+  setBodyRunning(isRunning: boolean): void {
+    this.#isBodyRunning = isRunning;
+  }
+
+  addSharer(): () => Promise<void> {
+    this.#sharerCount++;
+    return async () => {
+      this.#sharerCount--;
+      if (!this.#isBodyRunning) await this[Symbol.asyncDispose]();
+    };
+  }
+
+  release(): Promise<void> {
+    const reportLoss = () => this.signal.throwIfAborted();
+    const released = this.#sharerCount > 0
+      ? Promise.resolve().then(reportLoss)
+      : this.#released ??= this.#leave().then(reportLoss);
+    // Avoid an unhandled rejection if the caller does not await the release.
+    released.catch(() => {});
+    return released;
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    // The release can fail only with a loss, which the signal has already reported.
+    return this.release().catch(() => {});
+  }
+
+  toJSON(): ReturnType<Lock["toJSON"]> {
+    return { ...this.granted.toJSON(), held: this.held };
+  }
+
+  [INSPECT](...args: Parameters<SessionLock[typeof INSPECT]>): string {
+    return this.granted[INSPECT].apply(this, args);
   }
 }
 

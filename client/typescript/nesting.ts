@@ -3,16 +3,24 @@
  *
  * The async context is only a hint that a request is nested. Queues, pools and event emitters run one task in
  * the context of another, so an unrelated request can inherit the context of a body. The hint therefore never
- * rejects a request, and never shares a lock that conflicts with it. That takes the option `within`. See
+ * rejects a request, and never shares a lock that conflicts with it. This requires the option `within`. See
  * `docs/internals/design/clients.md#nested-locks`.
  *
  * @module
  */
 import type { Clock } from "./clock.ts";
-import { invalidRequest, LockBusyError, sentence } from "./errors.ts";
+import { ConnectionError, invalidRequest, LockBusyError, sentence } from "./errors.ts";
 import type { Failover } from "./failover.ts";
 import { type AsyncContext, builtin } from "./host.ts";
-import { type AcquireOptions, asShareable, type Lock, type ShareableLock } from "./lock.ts";
+import {
+  type AcquireOptions,
+  assertActive,
+  asShareable,
+  hasHoldOptions,
+  type Lock,
+  type ShareableLock,
+} from "./lock.ts";
+import type { InMs } from "../protocol/duration.ts";
 import { compatible, covers, type Mode, parseMode } from "../protocol/modes.ts";
 
 /** A lock that encloses a request. */
@@ -78,13 +86,19 @@ type RequestParams = Omit<InnerRequest, "names">;
 /** How long a request that seems nested waits before the client warns about it. */
 const WARNING_MS = 2_000;
 
+/** How long a reader waits for a lock of its own before it shares a lock whose holder is done. */
+const OWN_LOCK_WAIT_MS = 2_000;
+
+/** The granted locks that a warning has named. */
+const WARNED = new WeakSet<Lock>();
+
 /** The lock of one running body. */
 interface Scope {
   readonly client: Failover;
   readonly lock: ShareableLock;
   /**
-   * False for a body that has used `within`. Its lock may come from `acquire`, whose holder has no protection
-   * against an unrelated task that releases the lock.
+   * False for a body that has passed the holder's lock as `within`. That lock may come from `acquire`, whose
+   * holder does not expect other readers to keep it.
    */
   readonly sharesImplicitly: boolean;
   /** A timer inherits the context of the body that set it, and can fire after that body has finished. */
@@ -127,7 +141,7 @@ export async function runEnclosed<T>(client: Failover, granted: Lock, body: Body
 }
 
 /** Runs `body` under the lock that the caller has passed as `within`. */
-export function shareExplicitly<T>(
+export async function shareExplicitly<T>(
   client: Failover,
   within: Lock,
   inner: InnerRequest,
@@ -137,38 +151,16 @@ export function shareExplicitly<T>(
   if (!lock) {
     throw invalidRequest('Invalid option "within": expected a lock, such as the argument of a body.');
   }
-  lock.assertHeld();
+  assertActive(lock);
   const invalid = `Invalid option "within": the ${lock.mode} lock on ${quoted(lock.names)}`;
   if (!client.root.sessions.some(({ hello }) => hello.session === lock.session)) {
     throw invalidRequest(`${invalid} belongs to another client. Use the client that has acquired it.`);
   }
-  if (!isCovered(outerLock(lock, lock.isTree), inner)) {
+  if (!isCovered(outerLock(lock, lock.granted.isTree), inner)) {
     throw invalidRequest(`${invalid} does not cover the request for ${quoted(inner.names)}. ${WIDEN_ADVICE}`);
   }
-  return runShared({ client, lock, sharesImplicitly: false, isRunning: true }, body);
-}
-
-/**
- * Runs `body` under a lock of the async context that could be held beside the requested one, as that of a
- * reader can. Returns undefined if the request needs a lock of its own.
- */
-export function shareImplicitly<T>(
-  client: Failover,
-  names: string | readonly string[],
-  params: RequestParams,
-  owner: string | undefined,
-  body: Body<T>,
-): Promise<Awaited<T>> | undefined {
-  const scope = scopesOf(client).find(({ lock, sharesImplicitly }) =>
-    sharesImplicitly && lock.admitsUnrelated(owner) &&
-    isShared(outerLock(lock, lock.isTree), { ...params, names: [names].flat() }, false)
-  );
-  return scope && runShared({ ...scope }, body);
-}
-
-async function runShared<T>(scope: Scope, body: Body<T>): Promise<Awaited<T>> {
-  const { lock } = scope;
-  const leave = lock.addSharer({ isImplicit: scope.sharesImplicitly });
+  const scope = { client, lock, sharesImplicitly: lock !== lock.granted, isRunning: true };
+  const leave = lock.addSharer();
   try {
     const result = await enter(scope, body);
     lock.signal.throwIfAborted();
@@ -177,6 +169,47 @@ async function runShared<T>(scope: Scope, body: Body<T>): Promise<Awaited<T>> {
     scope.isRunning = false;
     await leave();
   }
+}
+
+/**
+ * Returns a share of a lock in the async context that could be held beside the requested one, as that of a
+ * reader can. If there is none, returns the result of `acquire`.
+ *
+ * Sharing is the second choice in two cases. Readers that each start the next would keep one grant for ever
+ * and starve a writer. A share also has the holder's time limits and listeners instead of its own.
+ */
+export async function shareOrAcquire(
+  client: Failover,
+  names: string | readonly string[],
+  params: InMs<AcquireOptions>,
+  acquire: (wait: number | undefined) => Promise<Lock>,
+): Promise<Lock> {
+  const { owner, signal } = params;
+  const inner = { ...params, names: [names].flat() };
+  const findOuter = () =>
+    scopesOf(client).findLast(({ lock: { isActive, granted }, sharesImplicitly }) =>
+      sharesImplicitly && isActive && granted.admitsUnrelated(owner) &&
+      isShared(outerLock(granted, granted.isTree), inner, false)
+    )?.lock.granted;
+  let { wait } = params;
+  let outer = findOuter();
+  // If an owner waited behind a writer that waits for the same owner, the server would report a deadlock.
+  const shouldQueue = outer?.isHolderDone && owner === undefined;
+  if (outer && (shouldQueue || outer.hasHoldOptions || hasHoldOptions(params))) {
+    const firstWaitMs = shouldQueue ? Math.min(wait ?? Infinity, OWN_LOCK_WAIT_MS) : 0;
+    const startMs = client.clock.now();
+    try {
+      return await acquire(firstWaitMs);
+    } catch (error) {
+      signal?.throwIfAborted();
+      // The caller did not choose this short wait, so an outage must not fail the request either.
+      if (!(error instanceof LockBusyError || error instanceof ConnectionError)) throw error;
+      outer = findOuter();
+      if (!outer && wait === firstWaitMs) throw error;
+      wait &&= Math.max(1, Math.ceil(startMs + wait - client.clock.now()));
+    }
+  }
+  return outer?.share() ?? await explainingWait(client, names, params, acquire(wait));
 }
 
 /**
@@ -192,43 +225,47 @@ export function explainingWait<T>(
   const scopes = scopesOf(client);
   if (scopes.length === 0) return acquiring;
   const inner = { ...params, names: [names].flat() };
-  // An aborted request rejects with its signal's reason, which may be the timeout of another request.
-  const explain = () => params.signal?.aborted ? undefined : describeNesting(scopes, inner, client.prefix);
-  return explain() === undefined ? acquiring : awaitExplaining(client.clock, acquiring, explain);
+  const findBlocker = () =>
+    scopes.find(({ lock, isRunning }) =>
+      // An aborted request rejects with its signal's reason, which may be the timeout of another request.
+      !params.signal?.aborted && isRunning && lock.isActive && lock.held &&
+      canWaitFor(outerLock(lock, lock.granted.isTree), inner, client.prefix)
+    )?.lock.granted;
+  return findBlocker() ? awaitExplaining(client.clock, acquiring, inner, findBlocker) : acquiring;
 }
 
 async function awaitExplaining<T>(
   clock: Clock,
   acquiring: Promise<T>,
-  explain: () => string | undefined,
+  inner: InnerRequest,
+  findBlocker: () => ShareableLock | undefined,
 ): Promise<T> {
   const disarm = clock.after(WARNING_MS, () => {
-    const hint = explain();
-    if (hint) builtin("process")?.emitWarning(`distrilock: ${hint}`);
+    const lock = findBlocker();
+    if (!lock || WARNED.has(lock)) return;
+    WARNED.add(lock);
+    builtin("process")?.emitWarning(`distrilock: ${describeNesting(lock, inner)}`);
   });
   try {
     return await acquiring;
   } catch (error) {
-    if (!(error instanceof LockBusyError) || error.code !== "TIMEOUT") throw error;
-    const hint = explain();
-    throw hint ? new LockBusyError({ ...error, message: `${sentence(error.message)} ${hint}` }) : error;
+    const lock = findBlocker();
+    if (!lock || !(error instanceof LockBusyError) || error.code !== "TIMEOUT") throw error;
+    throw new LockBusyError({
+      ...error,
+      message: `${sentence(error.message)} ${describeNesting(lock, inner)}`,
+    });
   } finally {
     disarm();
   }
 }
 
-/** Returns undefined unless `inner` could wait for one of the bodies that are still running. */
-function describeNesting(scopes: readonly Scope[], inner: InnerRequest, prefix = ""): string | undefined {
-  for (const { lock, isRunning } of scopes) {
-    const outer = outerLock(lock, lock.isTree);
-    if (!isRunning || !lock.held || !canWaitFor(outer, inner, prefix)) continue;
-    const advice = isCovered(outer, inner)
-      ? "To share the outer lock, pass it to request() as { within: lock }."
-      : WIDEN_ADVICE;
-    return `The request for ${quoted(inner.names)} seems to be nested in the body that holds ` +
-      `${quoted(lock.names)}. If that body awaits the request, they wait for each other. ${advice}`;
-  }
-  return undefined;
+function describeNesting(lock: ShareableLock, inner: InnerRequest): string {
+  const advice = isCovered(outerLock(lock, lock.granted.isTree), inner)
+    ? "To share the outer lock, pass it to request() as { within: lock }."
+    : WIDEN_ADVICE;
+  return `The request for ${quoted(inner.names)} seems to be nested in the body that holds ` +
+    `${quoted(lock.names)}. If that body awaits the request, they wait for each other. ${advice}`;
 }
 
 function quoted(names: readonly string[]): string {

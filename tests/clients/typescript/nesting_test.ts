@@ -83,7 +83,7 @@ function nested(title: string, { outer, inner }: Pair, outcome: Outcome, prefix 
       }
       const request = client.request(inner[0], { ...BRIEFLY, ...inner[1] }, (lock) => lock);
       if (outcome.startsWith("waits")) await rejects(request, SEEMS_NESTED);
-      else equal(await request === outerLock, outcome === "shares the lock");
+      else equal((await request).id === outerLock.id, outcome === "shares the lock");
     });
     await writer;
   }, prefix);
@@ -187,12 +187,13 @@ test("a timeout in every kind of body and request names both locks and the remed
   await term;
 });
 
-test("a request that seems nested warns once, after two seconds, and keeps waiting", async (client) => {
+test("requests that seem nested warn once per outer lock, after two seconds, and keep waiting", async (client) => {
   using warnings = captureWarnings();
   const election = new AbortController();
 
-  const waiters = await client.request(["a", "b", "c"], async () => {
+  const body = async () => {
     const waiters = [
+      client.request("a", () => {}),
       client.request("a", () => {}),
       new WebLocks(client).request("b", () => {}),
       client.lead("c", { signal: election.signal }, () => election.abort()),
@@ -203,11 +204,15 @@ test("a request that seems nested warns once, after two seconds, and keeps waiti
     await eventually("the warnings", () => warnings.messages.length >= 3);
     await sleep(2_200);
     return waiters;
-  });
+  };
+  const waiters = await client.request(
+    ["a", "d"],
+    () => client.request("b", () => client.request("c", body)),
+  );
 
   await Promise.all(waiters);
   deepEqual(warnings.messages.map((text) => /for "(.)"/.exec(text)?.[1]).sort(), ["a", "b", "c"]);
-  match(warnings.messages[0]!, /nested in the body that holds "a", "b", "c".*within: lock/);
+  match(warnings.messages[0]!, /nested in the body that holds "a", "d".*within: lock/);
 });
 
 test("a request gets no hint once the body has finished, or if it waits for another name", async (client) => {
@@ -240,7 +245,7 @@ Deno.test("a lock encloses no request of another client, which may use another s
   await using other = await connect(second.url);
 
   await client.request("a", SHARED, async (outer) => {
-    notEqual(await other.request("a", SHARED, (lock) => lock), outer);
+    notEqual(await other.request("a", SHARED, (lock) => lock.session), outer.session);
   });
 });
 
@@ -321,11 +326,169 @@ test("[I-24] a reader does not share a lock from acquire, which it could release
 test("a lock that its body has released encloses nothing", async (client) => {
   await client.request("a", SHARED, async (outer) => {
     await outer.release();
-    notEqual(await client.request("a", SHARED, (lock) => lock), outer);
+    notEqual(await client.request("a", SHARED, (lock) => lock.id), outer.id);
   });
 });
 
+test("[I-24] a reader cannot become a writer beside the follow-up of an unrelated reader", async (client) => {
+  await client.request("a", SHARED, async (outer) => {
+    const followUp = await client.request("a", SHARED, (within) => start(client, "a", { ...SHARED, within }));
+    await rejects(outer.convert("EX"), LockBusyError);
+    await followUp.finish();
+    await outer.convert("EX");
+  });
+});
+
+test("the holder's release takes effect when the last reader has finished", async (client) => {
+  await client.request("a", SHARED, async (outer) => {
+    const sharer = start(client, "a", SHARED);
+    await outer.release();
+    const write = client.request("a", { wait: "3s" }, () => {});
+    await untilWaiting(client, "a", 1);
+    await sharer.finish();
+    await write;
+  });
+});
+
+test("a reader's release gives up only its own share", async (client) => {
+  await client.request("a", SHARED, async (outer) => {
+    await client.request("a", SHARED, async (lock) => {
+      deepEqual([lock.token, lock.signal], [outer.token, outer.signal]);
+      await lock.release();
+      await lock.release();
+      deepEqual([lock.held, lock.remaining(), outer.held], [false, 0, true]);
+      await rejects(lock.convert("EX"), { code: "NOT_HELD" });
+      await outer.convert("EX");
+    });
+  });
+});
+
+test("the loss of a lock fails a reader that shares it", async (client) => {
+  const sharer = await client.request("a", SHARED, () => start(client, "a", SHARED));
+  const lock = await sharer.entered;
+
+  await client.break("a", { token: lock.token, reason: "test" });
+
+  equal(await lock.verify(), false);
+  await rejects(sharer.finish(), LockLostError);
+});
+
+test("[I-24] a reader can convert a lock once it is the only user", async (client) => {
+  const { outer, sharer } = await client.request("a", SHARED, async (outer) => {
+    const sharer = start(client, "a", SHARED);
+    await rejects((await sharer.entered).convert("EX"), LockBusyError);
+    return { outer, sharer };
+  });
+  const lock = await sharer.entered;
+
+  await lock.convert("EX");
+
+  equal(await client.request("a", { within: lock }, ({ mode }) => mode), "EX");
+  await rejects(client.request("a", { ...SHARED, within: outer }, never), { code: "NOT_HELD" });
+  await sharer.finish();
+});
+
+test("[I-16] readers that each start the next do not starve a writer", async (client) => {
+  const visits: Promise<void>[] = [];
+  let isCrawling = true;
+  const visit = (): Promise<void> =>
+    client.request("a", SHARED, async () => {
+      await sleep(10);
+      if (isCrawling) visits.push(visit());
+      await sleep(20);
+    });
+  await visit();
+
+  try {
+    await client.request("a", { wait: "1500ms" }, () => {});
+  } finally {
+    isCrawling = false;
+    await Promise.all(visits);
+  }
+});
+
+/** Runs `body` in a reader that has outlived the holder of its lock, while a writer waits. */
+async function behindWriter<T>(client: Client, options: RequestOptions, body: (lock: Lock) => T) {
+  const isQueued = Promise.withResolvers<void>();
+  const { result } = await client.request("a", options, () => ({
+    result: client.request("a", options, (lock) => isQueued.promise.then(() => body(lock))),
+  }));
+  const writer = client.acquire("a");
+  await untilWaiting(client, "a", 1);
+  isQueued.resolve();
+  return { result: await result, writer: await writer };
+}
+
+test("[I-16] a reader in a reader that has outlived the holder queues before it shares", async (client) => {
+  using warnings = captureWarnings();
+
+  await behindWriter(client, SHARED, async ({ id }) => {
+    const read = (wait?: number) => client.request("a", { ...SHARED, wait }, (lock) => lock.id);
+    const patient = read();
+    await untilWaiting(client, "a", 2);
+    deepEqual([await read(0), await read(20)], [id, id]);
+    await untilWaiting(client, "a", 2);
+    equal(await patient, id);
+  });
+
+  deepEqual(warnings.messages, []);
+});
+
+test("a reader keeps waiting for its own lock if the enclosing reader has finished", async (client) => {
+  const { result: [hasty, limited, patient], writer } = await behindWriter(
+    client,
+    SHARED,
+    () =>
+      [100, 2_200, undefined].map((wait) => client.request("a", { ...SHARED, wait }, ({ token }) => token)),
+  );
+
+  await rejects(hasty!, { code: "TIMEOUT" });
+  await rejects(limited!, { code: "TIMEOUT" });
+  await writer.release();
+  ok(await patient! > writer.token);
+});
+
+test("a reader with an owner does not queue behind a writer that waits for that owner", async (client) => {
+  const options = { ...SHARED, owner: "job" };
+
+  await behindWriter(client, options, async ({ id }) => {
+    equal(await client.request("a", options, (lock) => lock.id), id);
+    equal(await client.request("a", { ...options, ttl: "1m" }, (lock) => lock.id), id);
+  });
+});
+
+test("a reader shares only a busy lock if either request has a time limit or a listener", async (client) => {
+  for (const option of [{ maxHold: "1m" }, { ttl: "1m" }, { onYield() {} }, { onExpiring() {} }]) {
+    for (const [outer, inner] of [[option, {}], [{}, option]]) {
+      const { writer } = await client.request("a", { ...SHARED, ...outer }, async ({ id }) => {
+        const read = () => client.request("a", { ...SHARED, ...inner }, (lock) => lock.id);
+        notEqual(await read(), id);
+        const writer = client.acquire("a");
+        await untilWaiting(client, "a", 1);
+        equal(await read(), id);
+        return { writer };
+      });
+      await (await writer).release();
+    }
+  }
+});
+
 // The option `within`
+
+test("the option reentrant is rejected with a pointer to within", async (client) => {
+  const options = { reentrant: true } as RequestOptions;
+  await rejects(client.request("a", options, never), { ...INVALID, message: /\{ within: lock \}/ });
+});
+
+test("a request that shares a lock has its options validated", async (client) => {
+  await client.request("a", SHARED, async (lock) => {
+    for (const within of [lock, undefined]) {
+      for (const option of [{ bogus: 1 }, { wait: "x" }, { wait: -1 }, { priority: 1e6 }]) {
+        await rejects(client.request("a", { ...SHARED, ...option, within }, never), INVALID);
+      }
+    }
+  });
+});
 
 test("within shares a lock that covers the request, and rejects other requests", async (client) => {
   await client.request(["a", "b"], { mode: "PW", tree: true }, async (within) => {
