@@ -24,8 +24,10 @@ from ._errors import (
 )
 from ._lease import lease_session
 from ._lock import BaseLock, release_quietly
-from ._nesting import LockT, Section, guard_wait, is_used_by_thread, share_enclosing, share_explicitly
-from ._options import Duration, Names, to_fields, to_names, to_seconds
+from ._nesting import (
+    LockT, Section, find_shareable, guard_wait, is_used_by_thread, own_lock_wait, share_enclosing, share_explicitly,
+)
+from ._options import ACQUIRE_OPTIONS, Duration, Names, to_fields, to_names, to_seconds
 from ._process import Process, begin_child
 from ._resolver import lookups
 from ._session import QUEUE_POSITION_LOST, Session, TrackedLock
@@ -215,12 +217,49 @@ class BaseClient(Generic[LockT]):
         """Starts a `lock()` block, with a new lock or with that of another block."""
         names = to_names(names)
         if within is not None:
+            self._validate(options)
             return share_explicitly(section, self._scope, self._lock_class, within, names, options)
-        lock = share_enclosing(section, self._scope, self._lock_class, reentrant, names, options)
-        if lock is None:
-            lock = yield from self._acquire(names, section.taken, **options)
-            section.enter(lock)
+        shareable = find_shareable(self._scope, self._lock_class, reentrant, names, options)
+        if shareable:
+            return (yield from self._share_or_acquire(names, section, shareable, options))
+        lock = yield from self._acquire(names, section.taken, **options)
+        section.enter(lock)
         return lock
+
+    def _share_or_acquire(
+        self, names: List[str], section: Section[LockT], shareable: List[Tuple[Section[LockT], LockT]], options: Message
+    ) -> Steps[LockT]:
+        """Starts a block under an enclosing lock, unless a new lock is better and can be had in time."""
+        self._validate(options)
+        wait = options.pop("wait", None)
+        wait = None if wait is None else to_seconds("wait", wait)
+        first_wait = own_lock_wait(*shareable[0], options)
+        if first_wait is not None:
+            first_wait, start = first_wait if wait is None else min(first_wait, wait), clock.now()
+            try:
+                lock = yield from self._wait_for_lock(names, section.taken, first_wait, dict(options))
+                section.enter(lock)
+                return lock
+            # The caller did not choose this short wait, so an outage must not fail the request either.
+            except (LockBusyError, ConnectionError) as error:
+                shareable = [(outer, lock) for outer, lock in shareable if outer in lock._sections]
+                if is_interrupt(error) or section.taken or (not shareable and wait == first_wait):
+                    raise
+            wait = wait and max(start + wait - clock.now(), 0.001)
+        shared = share_enclosing(section, shareable)
+        if shared is not None:
+            return shared
+        lock = yield from self._acquire(names, section.taken, wait=wait, **options)
+        section.enter(lock)
+        return lock
+
+    def _validate(self, options: Message) -> None:
+        """Validates a request that the server may never see, because it can share a lock."""
+        to_fields(**options)
+        self._lock_factory(options)
+        for option, value in options.items():
+            if value is not None and option not in ACQUIRE_OPTIONS:
+                raise invalid(f"Unknown option {option}.")
 
     def _finished_clients(self, section: Section[LockT]) -> List[BaseClient[Any]]:
         """
@@ -255,7 +294,9 @@ class BaseClient(Generic[LockT]):
         wait = None if wait is None else to_seconds("wait", wait)
         names = to_names(names)
         acquiring = self._wait_for_lock(names, taken, wait, options)
-        return (yield from acquiring if wait == 0 else guard_wait(self._scope, names, options, acquiring))
+        if wait == 0:
+            return (yield from acquiring)
+        return (yield from guard_wait(self._scope, self._lock_class, names, options, acquiring))
 
     def _wait_for_lock(
         self, names: List[str], taken: List[LockT], wait: Optional[float], options: Message

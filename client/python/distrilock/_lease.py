@@ -7,7 +7,7 @@ from __future__ import annotations
 import math
 import secrets
 from functools import partial
-from typing import Any, Callable, Dict, List, NoReturn, Optional, Protocol, TypeVar
+from typing import Any, Callable, Dict, List, NoReturn, Optional, Protocol, Type, TypeVar
 
 from . import _clock as clock
 from ._errors import (
@@ -26,6 +26,7 @@ class LeaseClient(Protocol):
     """The part of a client that leases use."""
 
     _scope: object
+    _lock_class: Type[Any]
 
     def _session(self, until: float = ..., is_try: bool = ...) -> Steps[Session]: ...
 
@@ -160,7 +161,9 @@ def acquire_lease(
         raise TypeError("A lease has no callbacks, because nothing monitors it.")
     names = to_names(names)
     acquiring = _wait_for_lease(client, create, names, key, wait, options)
-    return (yield from acquiring if wait == 0 else guard_wait(client._scope, names, options, acquiring))
+    if wait == 0:
+        return (yield from acquiring)
+    return (yield from guard_wait(client._scope, client._lock_class, names, options, acquiring))
 
 
 def _wait_for_lease(

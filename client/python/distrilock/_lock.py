@@ -23,7 +23,7 @@ from ._waiting import Latch, Steps, may_wait, sleep
 
 
 class Role(enum.Enum):
-    """How a block or callback has come by its lock. See _nesting.py."""
+    """How a block or callback obtained its lock. See _nesting.py."""
 
     HOLDER = enum.auto()  # It has acquired the lock, or is nested in a block of the same thread and task.
     INVITED = enum.auto()  # It has passed the lock as `within`.
@@ -47,11 +47,15 @@ class BaseLock:
         self._lost = Latch()
         self._sections: List[Any] = []  # the running blocks and callbacks; see _nesting.py
         self._handle_sections: List[Any] = []  # those that `with lock` has started
-        self._sections_mutex = threading.RLock()  # guards `_sections` and the next four fields
+        self._sections_mutex = threading.RLock()  # guards `_sections` and the next eight fields
+        self._left_sections: List[Any] = []  # those that are running, but have released their share
         self._has_block = False  # whether the lock ends with a block or callback
         self._is_release_due = False  # whether the last section must release the lock
         self._is_ending = False  # whether its release is decided, so that no section may join
         self._conversion: Optional[object] = None  # the latest conversion, unless it is known to have succeeded
+        self._has_unrelated = False  # whether a sharer may be unrelated to the holder, or invited by one that is
+        self._converter: Optional[object] = None  # the `Section.share` that has converted the lock for itself
+        self._has_warned = False  # whether a request that seems nested in this lock has logged a warning
         self._process = session.process
         self._id: int = grant["lock"]
         self._session = session
@@ -110,10 +114,12 @@ class BaseLock:
 
     def _release(self, timeout: float = -1) -> Steps[bool]:
         with self._mutex:
-            # All sections have the same object, so this call may come from any of them.
+            if self._has_caller_left():
+                return True
             if any(section.role is not Role.HOLDER for section in self._sections):
-                self._is_release_due = True
-                return not self._is_lost()
+                self._leave_own_sections()
+                if self._sections or not self._is_release_due:
+                    return not self._is_lost()
             self._is_ending = True
         self._session.stop_work(self)
         if not self._is_released and not self._is_lost():
@@ -131,6 +137,24 @@ class BaseLock:
                 self._session.track(self._id, None)
         return self._loss_text is None
 
+    def _leave_own_sections(self) -> None:
+        """Gives up the caller's part of a shared lock."""
+        own = [section for section in self._sections if section.is_callers()]
+        # All sections have the same object, so a call from any other thread or task may be on behalf of any of them.
+        if not own or any(section.role is Role.INVITED for section in own) or self._is_lost():
+            self._is_release_due = True
+            return
+        for section in own:
+            section.has_left = True
+            section.leave(self)
+        self._left_sections += own
+
+    def _has_caller_left(self) -> bool:
+        """Whether the caller has released its share, so that the lock is now only that of other sections."""
+        if not self._left_sections or not self._sections or any(section.is_callers() for section in self._sections):
+            return False
+        return any(section.is_callers() for section in self._left_sections)
+
     def _released(self, *_: object) -> None:
         self._is_releasing = self._is_released = True
         self._session.track(self._id, None)
@@ -145,11 +169,14 @@ class BaseLock:
         self.check()
         wait = None if wait is None else to_seconds("wait", wait)
         with self._mutex:
+            if self._has_caller_left():
+                raise LockLostError(f'Lock "{self.name}" was already released.', "NOT_HELD")
             # The server sees one holder, so it would let a reader become a writer beside the other reader.
-            if any(section.role is Role.UNRELATED for section in self._sections):
+            if self._has_unrelated and not all(section.is_callers() for section in self._sections):
                 advice = "Retry later, or pass the lock to nested blocks as within=lock."
                 raise LockBusyError(f'Cannot convert lock "{self.name}": another task shares it. {advice}', "BUSY")
             conversion = self._conversion = object()
+            self._converter = self._sections[0].share if self._has_unrelated else Role.HOLDER
         yield from self._request("convert", {"lock": self._id, "mode": mode}, wait, done)
         if self._is_lost():  # The process may have stalled since the response was sent.
             self.check()

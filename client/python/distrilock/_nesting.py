@@ -5,7 +5,7 @@ closing the client does not release a lock that is in use.
 A request is nested for certain only if the context, the thread and the task of a section all match. The context
 alone is a hint, because queues and pools run unrelated work in the context of whoever started their worker. The
 thread alone proves nothing either: it can serve another request while a generator is suspended inside a block.
-A hint never rejects a request, and never shares a lock that conflicts with it. That takes the option `within`.
+A hint never rejects a request, and never shares a lock that conflicts with it. This requires `within`.
 """
 from __future__ import annotations
 
@@ -14,17 +14,22 @@ import logging
 import re
 import sys
 import threading
+import weakref
 from typing import Any, Dict, Generic, Iterable, List, Optional, Set, Tuple, Type, TypeVar, cast
 
 from . import _clock as clock
 from ._errors import LockBusyError, LockError, LockLostError, Message, invalid, is_interrupt, sentence
 from ._lock import BaseLock, Role
+from ._options import CALLBACKS
 from ._process import Process, current_process
 from ._session import TrackedLock
 from ._waiting import Steps, T, with_alarm
 
 WARNING_SECONDS = 2.0  # how long a request that seems nested waits before the client warns about it
+OWN_LOCK_WAIT_SECONDS = 2.0  # how long a reader waits for its own lock before it shares one whose holder is done
 
+_HOLD_OPTIONS = ("max_hold", "ttl", *CALLBACKS)  # These cannot apply to just one sharer of a lock.
+_MIXED_ADVICE = "Synchronous and asyncio code cannot share a lock, so acquire it in only one of them."
 _WIDEN_ADVICE = "Acquire all the names or slots in the outer lock, in the strongest mode needed."
 _ALIASES = {"exclusive": "EX", "shared": "PR", "update": "PW"}
 _CONFLICTS: Dict[str, Set[str]] = {
@@ -47,26 +52,43 @@ class Section(Generic[LockT]):
         self.taken: List[LockT] = []  # what this section must release after `exit`
         self.lock: Optional[LockT] = None  # set while the section runs
         self.has_passed_on = False  # whether it has left the release of its own lock to another section
+        self.has_left = False  # whether it has called `release` while other sections shared the lock
 
-    def enter(self, lock: LockT, role: Role = Role.HOLDER) -> None:
+    def enter(self, lock: LockT, role: Role = Role.HOLDER, share: object = Role.HOLDER) -> None:
         """Raises LockLostError if the client is closing, because it may already have released the lock."""
         with lock._mutex:
             lock._start_work()
             self.thread, self.task, self.role = _current_thread(), _current_task(), role
+            # On whose behalf the section runs: `Role.HOLDER`, or a token for each unrelated reader.
+            self.share = share
+            self.granted = weakref.ref(lock)  # remains after `exit`, without keeping the lock alive
             self.lock = lock
+            lock._has_unrelated |= share is not Role.HOLDER
             lock._sections = [*lock._sections, self]
             lock._has_block |= bool(self.taken)
         # A section can exit in another context, so `enter` prunes the variable instead.
         _sections.set((self, *(outer for outer in _sections.get() if outer.lock)))
 
-    def join(self, lock: LockT, role: Role) -> bool:
+    def join(self, lock: LockT, role: Role, share: object) -> bool:
         """Enters the lock of another section. Returns False if the lock has ended or cannot be shared now."""
         with lock._mutex:
             # Even a conversion that has failed here may still make the lock exclusive on the server.
             if lock._is_ending or not lock.held or (role is Role.UNRELATED and lock._conversion):
                 return False
-            self.enter(lock, role)
+            # A follow-up can start after its reader has finished, and another reader has become a writer.
+            if role is Role.INVITED and lock._converter not in (None, share):
+                return False
+            if role is Role.UNRELATED:
+                lock._converter = None
+            self.enter(lock, role, share)
         return True
+
+    def leave(self, lock: LockT) -> None:
+        """Stops using the lock. The caller holds its mutex."""
+        lock._sections = [other for other in lock._sections if other is not self]
+        lock._is_release_due |= lock in self.taken
+        if all(other.role is Role.HOLDER for other in lock._sections):
+            lock._has_unrelated = False
 
     def exit(self) -> None:
         """Passes the lock on if another section still shares it. Call it again after an interrupt."""
@@ -74,8 +96,8 @@ class Section(Generic[LockT]):
         if lock is None:
             return
         with lock._mutex:
-            lock._sections = [other for other in lock._sections if other is not self]
-            lock._is_release_due |= lock in self.taken
+            self.leave(lock)
+            lock._left_sections = [other for other in lock._left_sections if other is not self]
             if lock._sections and lock in self.taken:
                 self.has_passed_on = True
                 self.taken.remove(lock)
@@ -87,8 +109,8 @@ class Section(Generic[LockT]):
             self.lock = None
 
     def is_callers(self) -> bool:
-        """Whether the calling thread and task have entered this section."""
-        return self.thread == _current_thread() and self.task is _current_task()
+        """Whether the calling thread and task have entered this section, and still have its context."""
+        return self.thread == _current_thread() and self.task is _current_task() and self in _sections.get()
 
 
 _sections: contextvars.ContextVar[Tuple[Section[Any], ...]] = contextvars.ContextVar("distrilock", default=())
@@ -126,42 +148,65 @@ def share_explicitly(
 ) -> LockT:
     """Starts a section under the lock that the caller has passed as `within`."""
     if not isinstance(within, lock_class):
-        raise invalid(f"Invalid within={within!r}: expected a lock of this client.")
+        advice = f" {_MIXED_ADVICE}" if isinstance(within, BaseLock) else ""
+        raise invalid(f"Invalid within={within!r}: expected a lock of this client.{advice}")
     within.check()
     subject = f"Invalid within: the {within.mode} lock on {_quoted(within.tokens)}"
     if within._session._client._scope is not scope:
         raise invalid(f"{subject} belongs to another client. Use the client that has acquired it.")
     if not _covers(within, names, options):
         raise invalid(f"{subject} does not cover the request for {_quoted(names)}. {_WIDEN_ADVICE}")
-    if not section.join(within, Role.INVITED):
+    # The lock may have been passed on by an unrelated reader, even by one that has finished since.
+    share = next((outer.share for outer in _sections.get() if outer.granted() is within), Role.HOLDER)
+    if not section.join(within, Role.INVITED, share):
         within.check()
         raise LockLostError(f'Lock "{within.name}" was already released.', "NOT_HELD")
     return within
 
 
-def share_enclosing(
-    section: Section[LockT], scope: object, lock_class: Type[LockT], reentrant: bool, names: List[str], options: Message
-) -> Optional[LockT]:
+def find_shareable(
+    scope: object, lock_class: Type[LockT], reentrant: bool, names: List[str], options: Message
+) -> List[Tuple[Section[LockT], LockT]]:
     """
-    Starts a section under an enclosing lock, or returns None if the request needs its own. Two locks that could be
-    held together need no `reentrant` and no proof, because sharing lets nothing run that they would have excluded.
+    Returns the enclosing sections whose lock a request can use, innermost first. Two locks that could be held
+    together need no `reentrant` and no proof, because sharing lets nothing run that they would have excluded.
     """
+    found: List[Tuple[Section[LockT], LockT]] = []
     for outer, lock in _enclosing(scope):
         if lock.mode == "NL" or not _covers(lock, names, options):
             continue
         is_compatible = lock.mode not in (_conflicts(options) or ())
-        if outer.is_callers() and reentrant:
-            lock.check()
-            role = Role.HOLDER
-        elif outer.is_callers() and is_compatible:
-            role = Role.HOLDER
+        if outer.is_callers():
+            if reentrant:
+                lock.check()
+            if reentrant or is_compatible:
+                return [*found, (outer, cast(LockT, lock))]
         elif is_compatible and isinstance(lock, lock_class) and _admits_unrelated(lock, options):
-            role = Role.UNRELATED
-        else:
-            continue
-        if section.join(cast(LockT, lock), role):
-            return cast(LockT, lock)
+            found.append((outer, lock))
+    return found
+
+
+def share_enclosing(section: Section[LockT], shareable: List[Tuple[Section[LockT], LockT]]) -> Optional[LockT]:
+    """Starts a section under one of the locks from `find_shareable`, or returns None if none can be shared now."""
+    for outer, lock in shareable:
+        role, share = (Role.HOLDER, outer.share) if outer.is_callers() else (Role.UNRELATED, object())
+        if section.join(lock, role, share):
+            return lock
     return None
+
+
+def own_lock_wait(outer: Section[LockT], lock: LockT, options: Message) -> Optional[float]:
+    """
+    Returns how long a reader waits for its own lock before it shares `lock`, or None to share at once. Readers that
+    each start the next would keep one grant for ever and starve a writer. And a sharer would have the holder's time
+    limits and callbacks instead of its own.
+    """
+    if outer.is_callers():
+        return None
+    # If an owner waited behind a writer that waits for the same owner, the server would report a deadlock.
+    if lock._is_release_due and options.get("owner") is None:
+        return OWN_LOCK_WAIT_SECONDS
+    return 0 if any(options.get(key) or lock._options.get(key) for key in _HOLD_OPTIONS) else None
 
 
 def _admits_unrelated(lock: BaseLock, options: Message) -> bool:
@@ -173,7 +218,9 @@ def _admits_unrelated(lock: BaseLock, options: Message) -> bool:
     return lock._has_block and lock._options.get("owner") in (None, options.get("owner"))
 
 
-def guard_wait(scope: object, names: List[str], options: Message, acquiring: Steps[T]) -> Steps[T]:
+def guard_wait(
+    scope: object, lock_class: Type[BaseLock], names: List[str], options: Message, acquiring: Steps[T]
+) -> Steps[T]:
     """
     Runs `acquiring`, unless it could wait for a lock of the calling thread and task. That raises DEADLOCK even
     without contention, so that the application's tests find the mistake. A request that only seems nested waits,
@@ -188,25 +235,35 @@ def guard_wait(scope: object, names: List[str], options: Message, acquiring: Ste
             text = f'Deadlock: this request could wait for the enclosing lock on "{lock.name}". {advice}'
             raise LockError(text, "DEADLOCK")
 
-    def explain() -> Optional[str]:
-        return next((_describe(lock, names, options) for outer, lock in blockers if outer.lock and lock.held), None)
+    def find_blocker() -> Optional[BaseLock]:
+        return next((lock for outer, lock in blockers if outer in lock._sections and lock.held), None)
 
     def warn() -> None:
-        if hint := explain():
-            logging.getLogger("distrilock").warning("%s", hint)
+        blocker = find_blocker()
+        if blocker is None:
+            return
+        with blocker._mutex:
+            has_warned, blocker._has_warned = blocker._has_warned, True
+        if not has_warned:
+            logging.getLogger("distrilock").warning("%s", _describe(blocker, lock_class, names, options))
 
     try:
         return (yield from with_alarm(acquiring, clock.now() + WARNING_SECONDS, warn))
     except LockBusyError as error:
-        hint = explain()
-        if hint is None or error.code != "TIMEOUT" or is_interrupt(error):
+        blocker = find_blocker()
+        if blocker is None or error.code != "TIMEOUT" or is_interrupt(error):
             raise
+        hint = _describe(blocker, lock_class, names, options)
         raise LockBusyError(f"{sentence(str(error))} {hint}", "TIMEOUT", blockedBy=error.blocked_by) from None
 
 
-def _describe(lock: BaseLock, names: List[str], options: Message) -> str:
-    is_covered = _covers(lock, names, options)
-    advice = "To share the outer lock, pass it to lock() as within=lock." if is_covered else _WIDEN_ADVICE
+def _describe(lock: BaseLock, lock_class: Type[BaseLock], names: List[str], options: Message) -> str:
+    if not isinstance(lock, lock_class):
+        advice = _MIXED_ADVICE
+    elif _covers(lock, names, options):
+        advice = "To share the outer lock, pass it to lock() as within=lock."
+    else:
+        advice = _WIDEN_ADVICE
     return (
         f"The request for {_quoted(names)} seems to be nested in the block that holds {_quoted(lock.tokens)}. "
         f"If that block waits for the request, they wait for each other. {advice}"
@@ -261,7 +318,7 @@ def _enclosing(scope: object) -> List[Tuple[Section[Any], BaseLock]]:
     return [
         (section, lock)
         for section in _sections.get()
-        if (lock := section.lock) and not lock._process.is_parent
+        if (lock := section.lock) and not section.has_left and not lock._process.is_parent
         if lock._session._client._scope is scope and not lock._is_releasing
     ]
 

@@ -30,7 +30,7 @@ class _LockOptions(TypedDict, total=False):
     Options that describe what a lease or a lock covers.
 
     Options are sent to the server with camelCase names (`max_hold` as `maxHold`). A new protocol field needs
-    an entry here only for type checkers, and an entry in `_SECONDS` if it is a duration.
+    an entry here for type checkers and nested blocks, and an entry in `_SECONDS` if it is a duration.
     """
 
     slots: int  # makes the name a semaphore with this many slots; see `lock.slot`
@@ -64,6 +64,7 @@ class AcquireOptions(OnceOptions, _LockOptions, total=False):
     """Options for acquiring a lock."""
 
 
+ACQUIRE_OPTIONS = {*AcquireOptions.__annotations__, "tree"}
 _SECONDS = {"wait", "ttl", "max_hold", "at_least", "every", "grace"}
 CALLBACKS = ("on_lost", "on_expiring", "on_yield")
 _NUMBER = r"[0-9]+(?:\.[0-9]+)?"

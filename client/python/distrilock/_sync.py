@@ -57,7 +57,8 @@ class Lock(BaseLock):
         Releases the lock. Returns False if it had already been lost. Raises LockError if the server could not
         release it. The lock counts as not held in every case, and you can safely call this again.
 
-        While a block of another thread shares the lock, it stays held until all of its blocks have finished.
+        While a block of another thread shares the lock, it stays held until that block has finished. A reader that
+        shares the lock without `within` gives up only its own share.
         """
         return run(self._release())
 
@@ -249,7 +250,7 @@ class Client(BaseClient[Lock]):
             lock = run(self._enter(names, section, reentrant, within, **options))
             yield lock
             section.exit()
-            if not (section.taken and lock.release()):
+            if not (section.taken and lock.release()) and not section.has_left:
                 lock.check()
         except BaseException:
             section.exit()

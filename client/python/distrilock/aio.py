@@ -218,7 +218,7 @@ class Client(BaseClient[Lock]):
             lock = await _run(self._enter(names, section, reentrant, within, **options))
             yield lock
             section.exit()
-            if not (section.taken and await lock.release()):
+            if not (section.taken and await lock.release()) and not section.has_left:
                 lock.check()
         except BaseException:
             section.exit()

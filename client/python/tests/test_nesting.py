@@ -78,16 +78,17 @@ class TaskNestingTest(unittest.IsolatedAsyncioTestCase):
             with self.assertRaisesRegex(distrilock.LockBusyError, 'for "a", "b" seems.*holds "a".*all the names'):
                 await asyncio.create_task(self.enter(["a", "b"], wait=0.02))
 
-    async def test_long_wait_logs_one_warning_after_two_seconds(self) -> None:
+    async def test_long_waits_log_one_warning_per_outer_lock_after_two_seconds(self) -> None:
         with self.assertLogs("distrilock") as logs:
-            async with self.client.lock("a"):
-                children = [asyncio.create_task(self.enter(wait=wait)) for wait in (None, TIMEOUT)]
+            async with self.client.lock("a"), self.client.lock("b"):
+                requests = [self.enter(), self.enter(), self.enter("b", wait=TIMEOUT)]
+                children = [asyncio.create_task(request) for request in requests]
                 await asyncio.sleep(1)
                 self.assertEqual(logs.output, [])
                 await asyncio.sleep(3.2)
             await asyncio.gather(*children)
         self.assertEqual(len(logs.output), 2)
-        self.assertRegex(logs.output[0], HINT)
+        self.assertRegex(min(logs.output), HINT)
 
     async def test_no_hint_once_the_block_has_finished(self) -> None:
         with mock.patch("logging.Logger.warning") as warn, mock.patch.object(_nesting, "WARNING_SECONDS", 0.5):
@@ -166,8 +167,178 @@ class TaskNestingTest(unittest.IsolatedAsyncioTestCase):
             await outer.release()
             self.assertFalse(is_free(self.other, "a"))
             await sharer.finish()
+            self.assertTrue(is_free(self.other, "a"))
+
+    async def test_holder_can_write_after_releasing_a_lock_that_a_reader_shares(self) -> None:
+        async def finish_later(sharer: Sharer) -> None:
+            await asyncio.to_thread(until_waiting, self.other, "a")
+            await sharer.finish()
+
+        async with self.client.lock("a", mode="shared") as outer:
+            finished = asyncio.create_task(finish_later(await Sharer(self.client.lock, mode="shared").start()))
+            await outer.release()
+            await self.enter(wait=3)
+        await finished
+
+    async def test_reader_releases_only_its_own_share(self) -> None:
+        async def read(outer: aio.Lock) -> None:
+            async with self.client.lock("a", mode="shared") as lock:
+                self.assertEqual([await lock.release(), await lock.release()], [True, True])
+                with self.assertRaises(distrilock.LockLostError):
+                    await lock.convert("exclusive")
+                await asyncio.create_task(outer.convert("exclusive"))
+
+        async with self.client.lock("a", mode="shared") as outer:
+            await asyncio.create_task(read(outer))
             self.assertFalse(is_free(self.other, "a"))
-        self.assertTrue(is_free(self.other, "a"))
+
+    async def test_reader_does_not_convert_beside_the_follow_up_of_another_reader(self) -> None:
+        may_follow = asyncio.Event()
+
+        async def follow(lock: aio.Lock) -> Sharer:
+            await may_follow.wait()
+            return await Sharer(self.client.lock, mode="shared", within=lock).start()
+
+        async def read() -> asyncio.Task[Sharer]:
+            async with self.client.lock("a", mode="shared") as lock:
+                return asyncio.create_task(follow(lock))
+
+        async with self.client.lock("a", mode="shared") as outer:
+            following = await asyncio.create_task(read())
+            may_follow.set()
+            follow_up = await following
+            with self.assertRaises(distrilock.LockBusyError):
+                await outer.convert("exclusive")
+            await follow_up.finish()
+            may_follow.clear()
+            following = await asyncio.create_task(read())
+            await outer.convert("exclusive")
+            may_follow.set()
+            with self.assertRaisesRegex(distrilock.LockLostError, "already released"):
+                await following
+            await asyncio.create_task(self.enter(within=outer))
+
+    async def test_reader_converts_a_lock_once_it_is_the_only_user(self) -> None:
+        is_reading, is_alone, is_writing, may_finish = (asyncio.Event() for _ in range(4))
+
+        async def upgrade() -> None:
+            async with self.client.lock("a", mode="shared") as lock:
+                is_reading.set()
+                await is_alone.wait()
+                try:
+                    await lock.convert("exclusive")
+                    await asyncio.create_task(self.enter(within=lock))
+                finally:
+                    is_writing.set()
+                await may_finish.wait()
+
+        async with self.client.lock("a", mode="shared") as outer:
+            reader = asyncio.create_task(upgrade())
+            await is_reading.wait()
+        is_alone.set()
+        await is_writing.wait()
+        self.assertEqual(outer.mode, "EX")
+        with self.assertRaisesRegex(distrilock.LockLostError, "already released"):
+            await self.enter(mode="shared", within=outer)
+        may_finish.set()
+        await reader
+
+    async def test_readers_that_each_start_the_next_do_not_starve_a_writer(self) -> None:
+        is_crawling = True
+
+        async def visit() -> None:
+            async with self.client.lock("a", mode="shared"):
+                await asyncio.sleep(0.01)
+                if is_crawling:
+                    visits.append(asyncio.create_task(visit()))
+                await asyncio.sleep(0.02)
+
+        visits = [asyncio.create_task(visit())]
+        await visits[0]
+        try:
+            await self.enter(wait=1.5)
+        finally:
+            is_crawling = False
+        await asyncio.gather(*visits)
+
+    async def behind_writer(self, block: Callable[[aio.Lock], Any], **options: Any) -> aio.Lock:
+        """Runs `block` in a reader that has outlived the holder, while a writer waits. Returns the writer's lock."""
+        is_reading = asyncio.Event()
+
+        async def read() -> None:
+            async with self.client.lock("a", mode="shared", **options) as lock:
+                is_reading.set()
+                await asyncio.to_thread(until_waiting, self.other, "a")
+                await block(lock)
+
+        async with self.client.lock("a", mode="shared", **options):
+            reader = asyncio.create_task(read())
+            await is_reading.wait()
+        return (await asyncio.gather(reader, self.client.acquire("a")))[1]
+
+    async def test_reader_in_a_reader_that_has_outlived_the_holder_queues_before_it_shares(self) -> None:
+        async def block(lock: aio.Lock) -> None:
+            patient = asyncio.create_task(self.enter(mode="shared"))
+            await asyncio.to_thread(until_waiting, self.other, "a", 2)
+            for wait in (0, 0.02):
+                self.assertIs(await asyncio.create_task(self.enter(mode="shared", wait=wait)), lock)
+            self.assertIs(await self.enter(mode="shared"), lock)
+            self.assertFalse(patient.done())
+            self.assertIs(await patient, lock)
+
+        with mock.patch("logging.Logger.warning") as warn:
+            await self.behind_writer(block)
+        warn.assert_not_called()
+
+    async def test_reader_keeps_waiting_if_the_enclosing_reader_has_finished(self) -> None:
+        readers: List[asyncio.Task[aio.Lock]] = []
+
+        async def block(_: aio.Lock) -> None:
+            readers.extend(asyncio.create_task(self.enter(mode="shared", wait=wait)) for wait in (0.5, 2.2, None))
+            await asyncio.sleep(0)
+
+        writer = await self.behind_writer(block)
+        for reader in readers[:2]:
+            with self.assertRaises(distrilock.LockBusyError):
+                await reader
+        await writer.release()
+        self.assertGreater((await readers[2]).token, writer.token)
+
+    async def test_reader_with_an_owner_does_not_queue_behind_a_writer(self) -> None:
+        async def block(lock: aio.Lock) -> None:
+            for ttl in (None, 60):
+                self.assertIs(await asyncio.create_task(self.enter(mode="shared", owner="job", ttl=ttl)), lock)
+
+        await self.behind_writer(block, owner="job")
+
+    async def test_reader_shares_only_a_busy_lock_if_either_has_a_time_limit_or_callback(self) -> None:
+        callbacks = [{name: lambda _: None} for name in ("on_yield", "on_expiring", "on_lost")]
+        for option in ({"max_hold": 60}, {"ttl": 60}, *callbacks):
+            for outer_options, options in ((option, {}), ({}, option)):
+                async with self.client.lock("a", mode="shared", **outer_options) as outer:
+                    self.assertIsNot(await asyncio.create_task(self.enter(mode="shared", **options)), outer)
+                    writer = asyncio.create_task(self.enter())
+                    await asyncio.to_thread(until_waiting, self.other, "a")
+                    self.assertIs(await asyncio.create_task(self.enter(mode="shared", **options)), outer)
+                await writer
+
+    async def test_request_that_shares_a_lock_has_its_options_validated(self) -> None:
+        async with self.client.lock("a", mode="shared") as outer:
+            for within in (outer, None):
+                for option in ({"bogus": 1}, {"wait": "x"}):
+                    with self.assertRaises(distrilock.InvalidRequestError):
+                        await asyncio.create_task(self.enter(mode="shared", within=within, **option))
+
+    async def test_synchronous_helper_is_told_that_it_cannot_share_the_lock(self) -> None:
+        def helper(within: Any) -> None:
+            with distrilock.lock("a", within=within, wait=0.02):
+                pass
+
+        with mock.patch.dict(os.environ, DISTRILOCK_SERVER=SERVERS[0]):
+            async with aio.lock("a") as outer:
+                for within in (outer, None):
+                    with self.assertRaisesRegex(distrilock.LockError, "Synchronous and asyncio code cannot share"):
+                        await asyncio.to_thread(helper, within)
 
     async def test_reader_shares_no_lock_that_is_being_converted(self) -> None:
         other_reader = self.other.acquire("a", mode="shared")
