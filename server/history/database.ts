@@ -53,7 +53,7 @@ const COUNTS_AS = { nothing: 0, grant: 1, refusal: 2 } as const;
  * readable, so convert them before {@link SCHEMA} marks them with this number.
  */
 const FORMAT = 2;
-/** The format of version 0.1.0. */
+/** The format of the first release. */
 const FIRST_FORMAT = 2;
 
 // The large indexes cover the filters, so a search reads no entry. `by_group` also covers a ranking, and has
