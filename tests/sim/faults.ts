@@ -103,10 +103,10 @@ export const FAULTS: readonly Fault[] = [
   {
     name: "clock step",
     isSevere: true,
-    inject({ server, application, random }) {
+    inject({ cluster: { world }, server, application, random }) {
       const host = random.pick([server.host, server.host, application.process.host]);
       host.wallOffsetMs += random.pick([-1, 1]) * random.pick([2_000, 30_000, 3_600_000]);
-      application.checker.areClocksWrong = true;
+      application.checker.clockSteppedAtMs = world.nowMs;
     },
   },
   {
@@ -115,7 +115,7 @@ export const FAULTS: readonly Fault[] = [
     isSevere: true,
     inject({ cluster: { world }, application, random }) {
       world.wallOffsetMs += random.pick([-1, -1, 1]) * random.pick([2_000, 900_000, 86_400_000]);
-      application.checker.areClocksWrong = true;
+      application.checker.clockSteppedAtMs = world.nowMs;
     },
   },
   {

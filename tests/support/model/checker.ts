@@ -81,8 +81,8 @@ export class Checker {
   powerLostAtMs = -Infinity;
   /** Set after a power failure or a repair, which can lose acknowledged values. */
   mayLoseValues = false;
-  /** Set once a wall clock was stepped. A job may then be refused, but must still not repeat. */
-  areClocksWrong = false;
+  /** When a wall clock was last stepped. */
+  clockSteppedAtMs = -Infinity;
   /** When the last fault so far ends. */
   faultsUntilMs = 0;
   readonly #world: World;
@@ -132,6 +132,11 @@ export class Checker {
     return hold;
   }
 
+  /** If so, a job may be refused, but must still not repeat. */
+  get areClocksWrong(): boolean {
+    return this.clockSteppedAtMs > -Infinity;
+  }
+
   /** Notes that a release begins, or has succeeded. */
   release(_lock: ObservedLock, _step: "begun" | "succeeded"): void {}
 
@@ -141,8 +146,9 @@ export class Checker {
     const isSuperseded = error instanceof LockError && error.code === "SUPERSEDED";
     world.check(supersede || !isSuperseded, `[P-111] ${id} was superseded without opting in`);
     // A try has no fixed limit while its daemon keeps responding. A failover allows one more attempt.
+    // So does a stall, and a client cannot tell a step of its wall clock from one.
     const isLate = wait !== 0 && world.nowMs > sentAtMs + Number(wait) + 4_100 &&
-      process.pausedUntilMs < sentAtMs;
+      Math.max(process.pausedUntilMs, this.clockSteppedAtMs) < sentAtMs;
     world.check(!isLate || error instanceof LockLostError, `[I-17] ${id} outlasted its wait of ${wait} ms`);
     if (this.severity !== "none" || !(error instanceof LockError) || error.code !== "DEADLOCK") return;
     // Passing a waiter can complete a cycle, too [P-110].

@@ -27,6 +27,8 @@ export const NAMES = ["a", "b", "c"];
 const SLOTS = 3;
 /** Well below the default of `--jobs-max`. */
 const DAILY_JOBS = 500;
+/** How long a caller waits for a job while clocks are wrong. */
+const JOB_PATIENCE_MS = 60_000;
 const ABORTED = new Error("aborted by the application");
 
 export interface ApplicationOptions {
@@ -343,7 +345,10 @@ export class Application<P extends Process = Process> {
     const { checker } = this;
     const isDaily = this.#random.oneIn(2);
     const name = isDaily ? `daily${Math.floor(this.#world.nowMs / 5_000) % DAILY_JOBS}` : "frequent";
-    const options = { every: isDaily ? "1d" : "1s", tz: "UTC" };
+    // A clock step is never undone, and a server whose clock is wrong starts no job until then [P-164].
+    const controller = new AbortController();
+    this.process.after(JOB_PATIENCE_MS, () => checker.areClocksWrong && controller.abort(ABORTED));
+    const options = { every: isDaily ? "1d" : "1s", tz: "UTC", signal: controller.signal };
     try {
       const outcome = await this.#client.once(name, options, async ({ token }, { due }) => {
         const run = checker.jobStarted({ name, due: Number(due), token });
