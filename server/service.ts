@@ -3,13 +3,15 @@
  * daemon has one per term, so that no state outlives its term.
  *
  * ```text
- *   open ──▶ SERVING ──▶ DRAINING ──▶ FINISHING ──▶ CLOSED
- *                └───────────────────────▲
+ *   open ──▶ STARTING ──▶ SERVING ──▶ DRAINING ──▶ FINISHING ──▶ CLOSED
+ *                            └───────────────────────▲
  * ```
  *
  * A service is constructed only after its store has been restored. Until then no timer, connection or
  * observer exists that could run a lock table in which some locks are still missing.
  *
+ * - STARTING: the restored sessions and leases are being registered, in slices. No timer runs yet, because it
+ *   could end a lock whose session would not learn of that.
  * - DRAINING [drain]: sessions that cannot outlive this daemon get no more locks, and keep theirs until they
  *   release them or the drain timeout expires.
  * - FINISHING [finish]: clients are being disconnected.
@@ -66,6 +68,7 @@ import type { Notifier } from "./observe/notifier.ts";
 import { OutputGate } from "./net/output_gate.ts";
 import { randomString } from "./runtime/random_string.ts";
 import { Scheduler } from "./runtime/scheduler.ts";
+import { forEachInSlices } from "./runtime/slices.ts";
 import { within } from "./runtime/within.ts";
 import type { Authenticator } from "./auth/access.ts";
 import { Administration, type Roster } from "./session/administration.ts";
@@ -184,6 +187,7 @@ interface RestoredStore extends Pick<StoreParts, "timers" | "operations" | "reso
 
 /** See the diagram above. `drained` resolves when the drain has no session left to wait for. */
 type State =
+  | { readonly name: "starting" }
   | { readonly name: "serving" }
   | { readonly name: "draining"; readonly drained: PromiseWithResolvers<void> }
   | { readonly name: "finishing"; readonly finished: Promise<void> }
@@ -207,7 +211,7 @@ export class Service {
   readonly #protocols: Protocols;
   /** Disposed when the term ends, because a deposed daemon must not record that locks have ended. */
   readonly #recording = new DisposableStack();
-  #state: State = { name: "serving" };
+  #state: State = { name: "starting" };
   #recorder: HistoryRecorder | undefined;
   #http: HttpServer | undefined;
   #timer: ReturnType<typeof setTimeout> | undefined;
@@ -309,7 +313,7 @@ export class Service {
       const restored = store.isJournaled ? await store.restoreAll(pause) : [];
       signal?.throwIfAborted();
       service = new Service(context, { ...parts, opened });
-      service.#start(restored);
+      await service.#start(restored, pause);
       return service;
     } catch (error) {
       resources.dispose();
@@ -341,12 +345,17 @@ export class Service {
     }, signal);
   }
 
-  #start(restored: readonly RestoredSession[]): void {
+  /** STARTING → SERVING. Done at once, this would stop the heartbeats for long enough to lose the term. */
+  async #start(restored: readonly RestoredSession[], pause: () => Promise<void>): Promise<void> {
+    await forEachInSlices(restored, (session) => this.#sessions.restore(session), pause);
     this.#batch(() => {
       this.#opened.store.recovery.start((recovery) => this.#reportRecovery(recovery));
-      this.#sessions.restore(restored);
+      this.#sessions.finishRestore();
     });
-    this.#leases.restore();
+    await this.#leases.restore(pause);
+    this.#state = { name: "serving" };
+    // This arms the timer, and runs the work that the store has completed meanwhile.
+    this.#wake();
     this.#jobs.start();
     this.#health.schedule();
     this.#startHttp();
@@ -541,7 +550,7 @@ export class Service {
     if (this.hasChanges) this.#opened.replication.wake();
     // Leases are served until the pending HTTP requests have finished.
     if (state.name === "finishing") this.#recorder?.catchUp();
-    if (state.name === "finishing" || state.name === "closed" || this.#isAwaitingPoll) return;
+    if ((state.name !== "serving" && state.name !== "draining") || this.#isAwaitingPoll) return;
     const dueMs = this.#timers.nextMs();
     if (dueMs >= this.#timerDueMs) return;
     clearTimeout(this.#timer);
@@ -572,7 +581,7 @@ export class Service {
 
   /** Schedules a batch for the store's pending work. Multiple calls are coalesced. */
   #wake(): void {
-    if (this.#wakeState !== "idle") return;
+    if (this.#wakeState !== "idle" || this.#state.name === "starting") return;
     this.#wakeState = "scheduled";
     queueMicrotask(() => {
       this.#wakeState = "idle";

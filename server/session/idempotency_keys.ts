@@ -4,6 +4,7 @@
  * @module
  */
 import { assert } from "../runtime/assert.ts";
+import { forEachInSlices } from "../runtime/slices.ts";
 import { find } from "../runtime/portable.ts";
 
 /** How long an idempotency key is remembered after its lock is released or lost. */
@@ -62,14 +63,18 @@ export class IdempotencyKeys<T extends { readonly id: string }> {
   }
 
   /** Loads the saved keys. `findLock` returns undefined for a request that was still waiting. */
-  restore(now: number, findLock: (key: string, id: string) => T | undefined): void {
-    for (const [key, saved] of this.#saved) {
+  restore(
+    now: number,
+    findLock: (key: string, id: string) => T | undefined,
+    pause: () => Promise<void>,
+  ): Promise<void> {
+    return forEachInSlices(this.#saved, ([key, saved]) => {
       const { fingerprint } = saved;
       const active = "lock" in saved ? findLock(key, saved.lock) : undefined;
       if (active) this.#active.set(key, { fingerprint, active });
       else if ("account" in saved) this.#addEnded(key, saved, now);
       else this.#saved.delete(key);
-    }
+    }, pause);
   }
 
   /** The number of known keys. */

@@ -39,6 +39,7 @@ import { withoutLeadingDash } from "../runtime/random_string.ts";
 import { Refusal, REQUEST_CANCELLED } from "../runtime/refusal.ts";
 import { within } from "../runtime/within.ts";
 import type { Access } from "../auth/access.ts";
+import { forEachInSlices } from "../runtime/slices.ts";
 import { AsyncSession, type SessionContext } from "./async_session.ts";
 import { IdempotencyKeys, type SavedKey } from "./idempotency_keys.ts";
 import type { Caller, Session } from "./session.ts";
@@ -163,17 +164,16 @@ export class Leases {
   }
 
   /** Takes over the leases that the store has restored. Call once, after `Sessions.restore`. */
-  restore(): void {
+  async restore(pause: () => Promise<void>): Promise<void> {
     const { sessions } = this.#options;
-    for (const session of sessions.all()) {
-      if (session.transport !== "lease") continue;
-      this.#addRestored(session);
-    }
-    this.#idempotencyKeys.restore(sessions.clock.now(), (key, id) => {
+    await forEachInSlices(sessions.all(), (session) => {
+      if (session.transport === "lease") this.#addRestored(session);
+    }, pause);
+    await this.#idempotencyKeys.restore(sessions.clock.now(), (key, id) => {
       const lease = this.#byId(id);
       if (lease) lease.idempotencyKey = lease.reportedTo = key;
       return lease;
-    });
+    }, pause);
   }
 
   /** The number of held and awaited leases. */

@@ -285,26 +285,29 @@ export class Sessions {
   }
 
   /**
-   * Registers the sessions that the store has restored, and starts granting. A session that was connected
-   * gets a full grace period, because its client may have received a pong just before its daemon failed.
+   * Registers a session that the store has restored. A session that was connected gets a full grace period,
+   * because its client may have received a pong just before its daemon failed.
    */
-  restore(restored: readonly RestoredSession[]): void {
+  restore(state: RestoredSession): void {
+    const { id, graceMs, digest, subject = "", account = "", isConnectionless } = state;
+    const { dueMs = Infinity, validForMs = 0 } = state;
+    const session = new Session({
+      lastAttempt: 0,
+      ...state,
+      locks: this.store.table.sessions.get(id)!,
+      secret: digest === undefined ? undefined : new Secret({ digest }),
+      access: accessOfRestored(this.authenticator, subject, account),
+      listener: NO_LISTENER,
+      transport: isConnectionless ? "lease" : "tcp",
+    }, this);
+    this.#sessions.set(id, session);
+    if (isConnectionless) return;
+    this.#startGracePeriod(session, Math.min(dueMs, this.clock.now() + (graceMs || validForMs)));
+  }
+
+  /** Starts granting, once all sessions are restored. */
+  finishRestore(): void {
     const now = this.clock.now();
-    for (const state of restored) {
-      const { id, graceMs, digest, subject = "", account = "", isConnectionless } = state;
-      const { dueMs = Infinity, validForMs = 0 } = state;
-      const session = new Session({
-        lastAttempt: 0,
-        ...state,
-        locks: this.store.table.sessions.get(id)!,
-        secret: digest === undefined ? undefined : new Secret({ digest }),
-        access: accessOfRestored(this.authenticator, subject, account),
-        listener: NO_LISTENER,
-        transport: isConnectionless ? "lease" : "tcp",
-      }, this);
-      this.#sessions.set(id, session);
-      if (!isConnectionless) this.#startGracePeriod(session, Math.min(dueMs, now + (graceMs || validForMs)));
-    }
     // Only a client that can resume still expects its waits.
     const unresumable = [...this.all()].filter(({ state, graceMs, proxy }) =>
       state !== "detached" || graceMs === 0 || proxy !== undefined

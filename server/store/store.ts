@@ -39,6 +39,7 @@ import { assert } from "../runtime/assert.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
 import type { Timers } from "../runtime/deadlines.ts";
 import { type Deferred, deferred, getOrCreate } from "../runtime/portable.ts";
+import { forEachInSlices, ITEMS_PER_SLICE } from "../runtime/slices.ts";
 import { isPlainName } from "./directory/file_names.ts";
 import { JournalWriter, type SessionStatus } from "./journal/writer.ts";
 import {
@@ -48,13 +49,11 @@ import {
   type SavedLock,
   VALUES_MAP,
 } from "./journal/records.ts";
-import type { Replay } from "./journal/replay.ts";
+import type { Replay, ReplayedSession } from "./journal/replay.ts";
 import type { ExternalMode, LockFiles, LockFilesHost } from "./directory/lock_files/lock_files.ts";
 import { type Loss, Recovery } from "./recovery.ts";
 import { Values } from "./values.ts";
 
-/** How many requests {@link Store.restoreAll} restores between two pauses. */
-const RESTORES_PER_SLICE = 2_000;
 /** A session is paused while this many of its requests wait for an NFS worker. */
 const QUERIES_MAX = 256;
 /** How often a delayed response checks {@link Store.isCongested} again. */
@@ -284,18 +283,19 @@ export class Store implements Admitter {
    * yet, and the caller must not use the store or run its timers until this has resolved. Rejects with a
    * JournalDamagedError if the journal contradicts itself.
    */
-  async restoreAll(pause: () => Promise<void>, perSlice = RESTORES_PER_SLICE): Promise<RestoredSession[]> {
+  async restoreAll(pause: () => Promise<void>, perSlice = ITEMS_PER_SLICE): Promise<RestoredSession[]> {
     assert(this.#persistence && this.#writer, "only a persistent store is restored");
     const { recovered, epochMs } = this.#persistence;
-    const sessions = this.#restoreSessions(recovered, epochMs);
+    const sessions: RestoredSession[] = [];
+    await forEachInSlices(recovered.sessions, ([id, replayed]) => {
+      const session = this.#restoreSession(id as SessionId, replayed, epochMs);
+      if (session) sessions.push(session);
+    }, pause);
     const requests = [...recovered.requests()].sort((one, other) =>
       compareForRestore(one.saved, other.saved)
     );
     recovered.sessions.clear();
-    for (const [index, request] of requests.entries()) {
-      if (index % perSlice === perSlice - 1) await pause();
-      this.#restoreRequest(request, epochMs);
-    }
+    await forEachInSlices(requests, (request) => this.#restoreRequest(request, epochMs), pause, perSlice);
     this.#writer.finishRestore();
     return sessions;
   }
@@ -308,19 +308,26 @@ export class Store implements Admitter {
     for (const request of this.table.allRequests()) this.#writer!.change(request);
   }
 
-  /** Opens the saved sessions, and returns those that have a client. */
-  #restoreSessions({ sessions }: Replay, epochMs: number): RestoredSession[] {
-    const restored: RestoredSession[] = [];
-    for (const [key, { saved, requests, highestId }] of sessions) {
-      const id = key as SessionId;
-      const { client, sinceMs, detachedUntilMs, ...params } = saved;
-      this.table.restoreSession(id, client, params).highestId = highestId;
-      this.#writer!.restoreSession(id, saved, requests.has(highestId) ? 0 : highestId);
-      const times = { sinceMs: sinceMs - epochMs, dueMs: (detachedUntilMs ?? Infinity) - epochMs };
-      if (!isKeptSession(id)) restored.push({ id, client, ...params, ...times });
-      else if (requests.size === 0) this.table.endSession(id, this.#options.clock.now());
+  /** Opens a saved session, and returns it if it has a client. */
+  #restoreSession(
+    id: SessionId,
+    { saved, requests, highestId }: ReplayedSession,
+    epochMs: number,
+  ): RestoredSession | undefined {
+    const { client, sinceMs, detachedUntilMs, ...params } = saved;
+    this.table.restoreSession(id, client, params).highestId = highestId;
+    this.#writer!.restoreSession(id, saved, requests.has(highestId) ? 0 : highestId);
+    if (!isKeptSession(id)) {
+      return {
+        id,
+        client,
+        ...params,
+        sinceMs: sinceMs - epochMs,
+        dueMs: (detachedUntilMs ?? Infinity) - epochMs,
+      };
     }
-    return restored;
+    if (requests.size === 0) this.table.endSession(id, this.#options.clock.now());
+    return undefined;
   }
 
   #restoreRequest({ id, lock, saved }: SavedLock, epochMs: number): void {

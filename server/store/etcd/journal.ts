@@ -170,10 +170,9 @@ export class EtcdJournal implements JournalSink {
     return end - first > Math.max(this.#sizes.snapshotWeightMin, 2 * snapshotWeight) && !this.#snapshot;
   }
 
-  beginCompaction(records: readonly JournalRecord[]): void {
+  beginCompaction(): void {
     assert(!this.#snapshot, "one snapshot runs at a time");
     this.#snapshot = { isComplete: false };
-    this.append(records);
   }
 
   finishCompaction(): void {

@@ -106,7 +106,7 @@ class Repair {
     const times = { stepDownMs: REPAIR_TIMEOUT_MS, availableMs: REPAIR_TIMEOUT_MS };
     const journal = new EtcdJournal({ calls, keys, clock, log: SILENT_LOG, won, ...times });
     journal.raiseTokens(repaired.tokenFloor);
-    journal.beginCompaction([]);
+    journal.beginCompaction();
     journal.appendRecovery([...replay.records()]);
     journal.finishCompaction();
     if (await journal.release() === "released") return repaired;

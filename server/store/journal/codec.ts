@@ -45,12 +45,17 @@ export function encodeLine(records: readonly object[], offset?: number): Buffer<
  * Encodes any number of records, for callers that do not need them to be recovered atomically. `offset` is
  * that of the first line.
  */
-export function* encodeLines(records: readonly object[], offset?: number): Generator<Buffer<ArrayBuffer>> {
-  for (let start = 0; start < records.length; start += RECORDS_PER_LINE) {
-    const line = encodeLine(records.slice(start, start + RECORDS_PER_LINE), offset);
+export function* encodeLines(records: Iterable<object>, offset?: number): Generator<Buffer<ArrayBuffer>> {
+  let pending: object[] = [];
+  for (const record of records) {
+    pending.push(record);
+    if (pending.length < RECORDS_PER_LINE) continue;
+    const line = encodeLine(pending, offset);
     if (offset !== undefined) offset += line.length;
+    pending = [];
     yield line;
   }
+  if (pending.length > 0) yield encodeLine(pending, offset);
 }
 
 /** One line of a journal. */

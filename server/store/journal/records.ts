@@ -86,10 +86,10 @@ export interface JournalSink {
   /** Appends changes. The journal retries a failed write itself. */
   append(records: readonly JournalRecord[]): void;
   /**
-   * Starts an incremental compaction. The new journal consists of these records and all later appends, and
+   * Starts an incremental compaction. The new journal consists of all later appends, and
    * {@link finishCompaction} switches to it atomically.
    */
-  beginCompaction(records: readonly JournalRecord[]): void;
+  beginCompaction(): void;
   finishCompaction(): void;
   /** False if the journal has given up the running compaction. */
   readonly isCompacting?: boolean;

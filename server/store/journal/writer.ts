@@ -95,7 +95,7 @@ class JournaledMap<T> extends Map<string, T> {
   }
 }
 
-/** See the diagram above. Each step of `copies` marks one request or row as changed. */
+/** See the diagram above. Each step of `copies` marks one session, request or row as changed. */
 type State =
   | { readonly name: "restoring" }
   | { readonly name: "writing" }
@@ -234,14 +234,20 @@ export class JournalWriter implements TableJournal {
   /** Starts a compaction, which copies in batches, because copying all at once would block for seconds. */
   #beginCompaction(now: number): void {
     const { journal, timers } = this.#options;
-    const sessions = [...this.#sessions].filter(([, { isSaved }]) => isSaved);
-    journal.beginCompaction(sessions.flatMap(([id, session]) => openingEntries(id, session)));
+    journal.beginCompaction();
     this.#state = { name: "compacting", copies: this.#copyAll() };
     timers.set(this.#copy, now);
   }
 
   /** Copies by marking everything as changed. Whatever is created meanwhile is a change anyway. */
   *#copyAll(): Generator<void> {
+    // A replay ignores a request that precedes its session, so the requests are listed only after this loop.
+    for (const id of [...this.#sessions.keys()]) {
+      const session = this.#sessions.get(id);
+      if (!session?.isSaved) continue;
+      this.#records.push(...openingEntries(id, session));
+      yield;
+    }
     for (const request of [...this.#options.requests()]) {
       // A second tombstone could erase a later request with the same ids, such as a retry by Terraform.
       if (request.state === "ended") continue;

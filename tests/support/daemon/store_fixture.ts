@@ -200,7 +200,8 @@ export class FixtureDaemon {
     });
     const restored = await store.restoreAll(pause);
     store.recovery.start(() => {});
-    this.#restored.restore(restored);
+    for (const session of restored) this.#restored.restore(session);
+    this.#restored.finishRestore();
     store.commit();
   }
 

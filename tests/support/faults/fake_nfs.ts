@@ -152,7 +152,8 @@ export class FakeTerm implements Disposable {
   #compact(): void {
     const journal = this.#journal!;
     if (!journal.needsCompaction) return;
-    journal.beginCompaction(this.#keys.map((key) => ({ map: MAP, key, value: true })));
+    journal.beginCompaction();
+    journal.append(this.#keys.map((key) => ({ map: MAP, key, value: true })));
     journal.finishCompaction();
   }
 

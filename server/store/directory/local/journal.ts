@@ -382,8 +382,8 @@ export class LocalJournal implements Term, JournalSink {
     return this.#file.isCompacting;
   }
 
-  beginCompaction(records: readonly JournalRecord[]): void {
-    this.#compact(() => this.#file.beginCompaction([this.#stamp(), ...records]));
+  beginCompaction(): void {
+    this.#compact(() => this.#file.beginCompaction([this.#stamp()]));
   }
 
   finishCompaction(): void {

@@ -150,11 +150,17 @@ export class NfsJournal implements Term, JournalSink {
     this.#epochMs = (atMs ?? clock.wallMs()) - clock.now();
     this.#token = this.#writtenToken = Math.max(token, tokenFloorAt(clock.wallMs()), 0);
     const segment = await this.#retry(() => this.#createSegment());
-    const lines = encodeLines([this.#stamp(), ...replay.records()], 0);
+    const lines = encodeLines(this.#snapshotOf(replay), 0);
     for (let chunk; (chunk = takeChunk(lines)).length > 0;) {
       await this.#retry(() => this.#append(segment, chunk));
     }
     await this.#switchTo(segment);
+  }
+
+  /** A generator, because collecting a large table at once would delay the heartbeats. */
+  *#snapshotOf(replay: Inheritance["replay"]): Generator<object> {
+    yield this.#stamp();
+    yield* replay.records();
   }
 
   #nextToken(): number | Fault {
@@ -205,10 +211,9 @@ export class NfsJournal implements Term, JournalSink {
     return this.#compaction.state === "copying";
   }
 
-  beginCompaction(records: readonly JournalRecord[]): void {
+  beginCompaction(): void {
     assert(this.#compaction.state === "ready", "a snapshot begins in an empty segment");
     this.#compaction = { ...this.#compaction, state: "copying" };
-    this.append(records);
   }
 
   finishCompaction(): void {

@@ -6,6 +6,8 @@ import { connect } from "../../../../client/mod.ts";
 import type { HistoryStorage } from "../../../../server/history/entries.ts";
 import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
 import { SILENT_LOG } from "../../../../server/runtime/log.ts";
+import { Leases } from "../../../../server/session/leases.ts";
+import { Sessions } from "../../../../server/session/sessions.ts";
 import { LINK } from "../../../../server/store/election.ts";
 import { Terms } from "../../../../server/store/etcd/terms.ts";
 import { EtcdJournal } from "../../../../server/store/etcd/journal.ts";
@@ -90,6 +92,39 @@ Deno.test("[I-1] [I-23] a lock that expires during a restore ends in the journal
 
   const { body: { held } } = await third.rest.request("GET /v1/who?name=report");
   deepEqual(held.map(({ token }: { token: number }) => token), [successor.token]);
+});
+
+Deno.test("[I-23] leases are taken over in slices, and expire only once all of them are known", async () => {
+  await using cluster = new TestCluster();
+  const [first, second] = [await cluster.start(), await cluster.start()];
+  await using client = await connect(first.url);
+  await Promise.all(Array.from({ length: 2_100 }, (_, index) => client.lease(`${index}`, { ttl: "10m" })));
+  await first.rest.acquire({ name: "report", ttl: 2_000 });
+  const [{ finishRestore }, { restore }] = [Sessions.prototype, Leases.prototype];
+  cluster.defer(() => {
+    Sessions.prototype.finishRestore = finishRestore;
+    Leases.prototype.restore = restore;
+  });
+  let table: Store["table"] | undefined;
+  Sessions.prototype.finishRestore = function () {
+    table = this.store.table;
+    finishRestore.call(this);
+  };
+  let countAfterPause: number | undefined;
+  Leases.prototype.restore = function (pause) {
+    return restore.call(this, async () => {
+      if (countAfterPause === undefined) await sleep(2_500);
+      countAfterPause ??= table!.lockCount;
+      await pause();
+    });
+  };
+
+  await first.daemon.drain();
+
+  await eventually("the restore has paused", () => countAfterPause);
+  equal(countAfterPause, 2_101);
+  await eventually("the lease expires", () => table!.lockCount === 2_100);
+  await untilReady(second.rest);
 });
 
 Deno.test("[I-21] a journal with conflicting locks is reported as damage, and repair keeps the newer lock", async () => {

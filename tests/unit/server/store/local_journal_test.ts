@@ -384,6 +384,32 @@ Deno.test("compaction keeps values, held locks and restored locks", async () => 
   deepEqual(daemon.readValue("held"), { text: "kept", valid: true });
 });
 
+Deno.test("[I-23] a compaction copies many sessions in batches, and keeps what changes meanwhile", async () => {
+  using fixture = new StoreFixture();
+  const first = await fixture.restart();
+  const sessions = Array.from({ length: 700 }, (_, index) => ({ id: `s${index}`, graceMs: GRACE_MS }));
+  const locks = sessions.map((session) => first.grant(session.id, { session }));
+  const next = `${pathOf(fixture.directory, "journal")}.new`;
+  const reason = "x".repeat(1_500_000);
+  while (!existsSync(next)) first.release(first.grant("big", { session: RESUMABLE, reason }));
+  ok(Deno.statSync(next).size < 1_000, "the compaction has begun without the sessions");
+
+  // The first session has been copied by now, and the last ones have not.
+  fixture.pass(1);
+  const [copied, changed, ended] = [sessions[0]!, sessions.at(-2)!, sessions.at(-1)!];
+  const released = [locks.shift()!, ...locks.splice(-2)];
+  first.release(released[0]!);
+  first.release(released[1]!);
+  first.end(ended);
+  locks.push(first.grant("a", { session: copied }), first.grant("b", { session: changed }));
+  fixture.until(() => !existsSync(next), 1_000);
+
+  const second = await fixture.restart();
+  deepEqual(locks.filter((lock) => !second.holds(lock)), []);
+  deepEqual(released.filter((lock) => second.holds(lock)), []);
+  deepEqual([second.resume(changed), second.resume(ended)], [true, false]);
+});
+
 Deno.test("[I-21] a journal that is cut short just after a compaction is damaged", async () => {
   using fixture = new StoreFixture();
   const daemon = await fixture.restart();
