@@ -60,6 +60,8 @@ const PROXY_DESCRIPTORS = 1;
 
 export interface ForwarderOptions {
   readonly active: ActiveDaemon;
+  /** Whether the active daemon has published this daemon's address. It may be this one's predecessor. */
+  readonly hasOwnAddress?: boolean;
   /** This daemon's name and id. */
   readonly name: string;
   readonly daemon: string;
@@ -294,12 +296,21 @@ export class Forwarder {
   #logUnreachable(error: unknown): void {
     if (this.#closed.signal.aborted) return;
     const { active: { name, host, port }, log } = this.#options;
-    const { message, cause } = error as Error & { readonly cause?: { readonly syscall?: string } };
-    const advice = PENDING_LOOKUPS.has(host) || cause?.syscall === "getaddrinfo"
+    const reason = `${(error as Error).message}. ${this.#adviceOn(error)}`;
+    const finding = `Cannot reach the active server ${name} at ${host} port ${port}: ${reason}`;
+    log.warn("cluster.active_unreachable", { finding });
+  }
+
+  #adviceOn(error: unknown): string {
+    const { active, hasOwnAddress } = this.#options;
+    if (hasOwnAddress) {
+      return "This server has the same address. If both are running, as in containers on different hosts, " +
+        "give each a --peer-address at which the others can reach it.";
+    }
+    const { cause } = error as { readonly cause?: { readonly syscall?: string } };
+    return PENDING_LOOKUPS.has(active.host) || cause?.syscall === "getaddrinfo"
       ? "Check its --peer-address and this host's name servers."
       : "If it is running, check its --peer-address and the firewall.";
-    const finding = `Cannot reach the active server ${name} at ${host} port ${port}: ${message}. ${advice}`;
-    log.warn("cluster.active_unreachable", { finding });
   }
 }
 

@@ -23,7 +23,6 @@ import { isGob } from "../api/compat/original.ts";
 import { ACTIVE_UNPROTECTED } from "../api/compat/original_proxied.ts";
 import { silenceTimeout } from "../api/native.ts";
 import { WAIT_SLACK_MS } from "../api/protocol_handler.ts";
-import { isLoopback } from "../config/options.ts";
 import type { Query } from "../history/entries.ts";
 import type { QueryStandbys } from "../history/queries.ts";
 import { Listener } from "../net/listener.ts";
@@ -64,6 +63,7 @@ import { Forwarder, isLocalRequest, TUNNEL_DESCRIPTORS } from "./forwarder.ts";
 import type { HostMonitor } from "./host_monitor.ts";
 import { Proxies } from "./proxy.ts";
 import { Standbys } from "./standbys.ts";
+import { TakeoverBackoff } from "./takeover_backoff.ts";
 import type { PortKind } from "./wire.ts";
 
 const PEER_KEY_BYTES = 24;
@@ -78,6 +78,8 @@ const STEP_DOWN_FRACTION = 0.9;
 const RESPONSE_WAIT_MS = 1_000;
 /** How long a slow daemon leaves a takeover to the others. It is limited, because none may be fast. */
 const DEFER_MS = 2_000;
+/** How often the active daemon tells its {@link TakeoverBackoff} that it is serving. */
+const SERVING_CHECK_MS = 1_000;
 
 const ACTIVE_SILENT = "the active server is not responding.";
 
@@ -133,6 +135,7 @@ export class ClusterNode {
   readonly #identity: Omit<ActiveDaemon, "term" | "key">;
   readonly #id = randomString(DAEMON_ID_BYTES);
   readonly #proxies: Proxies;
+  readonly #backoff = new TakeoverBackoff();
   #idle!: Service;
   #role: Role = { name: "standby" };
   /** Why the last poll failed, if it did. */
@@ -392,6 +395,7 @@ export class ClusterNode {
       get isEligible() {
         return isEligible();
       },
+      delayFactor: () => this.#backoff.factor,
       follow: (active) => {
         this.#polledMs = clock.now();
         const mismatch = this.#pollFailure = active && linkMismatch(active);
@@ -440,11 +444,7 @@ export class ClusterNode {
   get #activeState(): ActiveState {
     // There is no forwarder if the last term was released, or was this daemon's own.
     if (!this.#forwarder || this.#forwarder.isGone) return "gone";
-    const { status, active: { host, port } } = this.#forwarder;
-    // This process could not listen at that address if its predecessor were still running.
-    if (host === this.#identity.host && port === this.#identity.port && !isLoopback({ host, port })) {
-      return "gone";
-    }
+    const { status } = this.#forwarder;
     if (!status) return "silent";
     return status.isConfirmed ? "confirmed" : "unconfirmed";
   }
@@ -457,8 +457,10 @@ export class ClusterNode {
     this.#unfollow();
     if (!active) return;
     log.info("cluster.standby", { active: active.name, term: active.term });
+    this.#backoff.onTerm();
     const forwarder = new Forwarder({
       active,
+      hasOwnAddress: active.host === this.#identity.host && active.port === this.#identity.port,
       name,
       daemon: this.#id,
       clock,
@@ -472,10 +474,10 @@ export class ClusterNode {
       drainsInMs: () => this.#drainEndsMs && Math.max(0, this.#drainEndsMs - clock.now()),
       speed: () => this.#options.monitor?.speed,
       onChange: () => {
-        if (this.#forwarder?.status) this.#sawActiveMs = clock.now();
-        if (this.#forwarder?.status?.mustDrain && this.#drainEndsMs === undefined) {
-          this.#context.requestDrain();
-        }
+        const status = this.#forwarder?.status;
+        if (status) this.#sawActiveMs = clock.now();
+        if (status?.isServing && status.isConfirmed) this.#backoff.onServing(clock.now());
+        if (status?.mustDrain && this.#drainEndsMs === undefined) this.#context.requestDrain();
         this.#proxies.tick();
         this.#notify();
       },
@@ -506,11 +508,17 @@ export class ClusterNode {
     const ending = new AbortController();
     const restoring = this.#restore(id, ending.signal);
     let service: Service | undefined;
+    this.#backoff.onTerm();
+    const watch = setInterval(() => {
+      if (this.#activeService && term.isConfirmed) this.#backoff.onServing(clock.now());
+    }, SERVING_CHECK_MS);
     try {
       const reason = await Promise.race([term.ended, restoring.then(() => term.ended)]);
+      if (reason === "fenced") this.#backoff.onDeposed();
       if (reason === "released") log.info("cluster.handed_over", { term: id });
       else if (!this.#isStopping) log.warn("cluster.stepped_down", { term: id, reason });
     } finally {
+      clearInterval(watch);
       term.close();
       this.#sawActiveMs = clock.now();
       service = this.#activeService;

@@ -71,6 +71,8 @@ export interface Candidate {
   readonly daemon: ActiveDaemon;
   /** False while the standby is shutting down. */
   readonly isEligible: boolean;
+  /** Multiplies the time for which a silent daemon is left in place. Above 1 after needless takeovers. */
+  delayFactor(): number;
   /** Links the standby to the daemon of the current term, if there is one. */
   follow(active: ActiveDaemon | undefined): ActiveState;
   /** Reports that the store cannot be read. Clients see `reason`. */

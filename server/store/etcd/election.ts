@@ -105,7 +105,8 @@ export class EtcdElection implements Election {
       }
       if (!isSlow) this.#timeoutMs = SLOW_POLL_MS;
       const unchangedMs = Math.max(0, sentMs - this.#lastHead.sinceMs);
-      if (!candidate.isEligible || unchangedMs < this.#takeoverDelayMs(state, activeState)) return undefined;
+      const delayMs = candidate.delayFactor() * this.#takeoverDelayMs(state, activeState);
+      if (!candidate.isEligible || unchangedMs < delayMs) return undefined;
       const won = await this.#terms.takeOver(state, candidate.daemon, clock.wallMs());
       if (won) return won;
     }

@@ -125,7 +125,7 @@ export class NfsElection implements Election {
     watched.sinceMs ??= clock.now();
     const active = candidate.follow(status?.isReleased ? undefined : status?.daemon);
     // A daemon that has only just won the term has no status yet.
-    const delayMs = takeoverDelayMs(status ? active : "silent");
+    const delayMs = candidate.delayFactor() * takeoverDelayMs(status ? active : "silent");
     return Math.max(0, sentMs - watched.sinceMs) >= delayMs ? "replace" : "follow";
   }
 
