@@ -9,6 +9,7 @@ import {
   HostCondition,
   type HostSample,
   type HostSpeed,
+  type MemberSample,
   PeerPath,
   SLOW_MS,
 } from "../observe/host_condition.ts";
@@ -19,6 +20,8 @@ import { type ClusterOptions, GrpcCalls } from "../store/etcd/grpc_calls.ts";
 import { type MemberMetrics, readMemberMetrics } from "../store/etcd/member_metrics.ts";
 
 const INTERVAL_MS = 1_000;
+/** How often a member that does not work is checked. Clients behind a load balancer wait for its recovery. */
+const RECHECK_MS = 250;
 /** Long enough to set up a TLS connection on a slow network. */
 const CALL_MS = 4_000;
 /** Metrics are expensive for etcd to render, so they are read only for this long after a slow read. */
@@ -74,18 +77,37 @@ export class HostMonitor implements Disposable {
 
   /** Measures until disposed, and awaits `onSample` after each round. */
   async run(onSample: () => Promise<void>): Promise<void> {
-    const { calls, clock, log } = this.#options;
+    await Promise.all([this.#watchHost(onSample), this.#own && this.#watchMember(this.#own)]);
+  }
+
+  /** A separate loop, because readiness must not wait for calls to other hosts, which can hang. */
+  async #watchMember(own: GrpcCalls): Promise<void> {
+    const { calls, clock } = this.#options;
+    const { signal } = this.#closed;
+    while (!signal.aborted) {
+      const sentMs = clock.now();
+      const sample = await this.#checkMember(own);
+      if (signal.aborted) return;
+      this.#condition.addMember(sample, clock.now());
+      const isCurrent = sample.state === "current";
+      // After a timeout, the journal's client may have settled on the member of a slow host.
+      if (isCurrent && this.speed.state === "fast") calls.useFirstEndpoint();
+      const nextMs = sentMs + (isCurrent ? INTERVAL_MS : RECHECK_MS);
+      await sleep(Math.max(0, nextMs - clock.now()), undefined, { signal }).catch(() => {});
+    }
+  }
+
+  async #watchHost(onSample: () => Promise<void>): Promise<void> {
+    const { clock, log } = this.#options;
     const { signal } = this.#closed;
     while (!signal.aborted) {
       const nextMs = clock.now() + INTERVAL_MS;
       const wasSlow = this.speed.state === "slow";
       const sample = await this.#measure();
       if (signal.aborted) return;
-      this.#condition.add(sample, clock.now());
+      this.#condition.add(sample);
       const { speed } = this;
       if (speed.state === "slow" && !wasSlow) log.warn("cluster.host_slow", { part: speed.part });
-      // After a timeout, the journal's client may have settled on the member of a slow host.
-      if (sample.member?.hasRead && speed.state === "fast") calls.useFirstEndpoint();
       await onSample();
       await sleep(Math.max(0, nextMs - clock.now()), undefined, { signal }).catch(() => {});
     }
@@ -114,13 +136,16 @@ export class HostMonitor implements Disposable {
   async #measure(): Promise<HostSample> {
     const own = this.#own;
     if (!own) return { networkMs: await this.#measureNetwork(), diskMs: 0 };
-    const [networkMs, diskMs, status, hasRead] = await Promise.all([
-      this.#measureNetwork(),
-      this.#measureDisk(own),
-      own.status(),
-      this.#read(own),
-    ]);
-    return { networkMs, diskMs, member: { id: "fault" in status ? undefined : status.memberId, hasRead } };
+    const [networkMs, diskMs] = await Promise.all([this.#measureNetwork(), this.#measureDisk(own)]);
+    return { networkMs, diskMs };
+  }
+
+  async #checkMember(own: GrpcCalls): Promise<MemberSample> {
+    const status = await own.status();
+    if ("fault" in status) return { state: "down" };
+    const id = status.memberId;
+    if (!status.hasLeader) return { state: "leaderless", id };
+    return { state: await this.#read(own) ? "current" : "behind", id };
   }
 
   /** Resolves to the time until a majority of the endpoints has served a call that needs no other member. */

@@ -33,21 +33,31 @@ export interface FastHost {
 export interface HostSample {
   readonly networkMs: number | undefined;
   readonly diskMs: number | undefined;
-  /** Absent with an external etcd. `id` is undefined if the member did not respond. */
-  readonly member?: { readonly id: string | undefined; readonly hasRead: boolean } | undefined;
 }
+
+/** One check of the managed member. */
+export type MemberSample =
+  | { readonly state: "down" }
+  | { readonly state: "leaderless" | "behind" | "current"; readonly id: string | undefined };
 
 export class HostCondition {
   #samples: readonly HostSample[] = [];
+  /** The managed member's last response, or else the first sample. Undefined with an external etcd. */
+  #member: MemberSample | undefined;
   /** When the managed member last served a read, and when it last failed to respond after that. */
   #readMs = -Infinity;
   #downMs = -Infinity;
 
-  add(sample: HostSample, nowMs: number): void {
+  add(sample: HostSample): void {
     this.#samples = [...this.#samples, sample].slice(-AGREEING_SAMPLES);
-    if (!sample.member) return;
-    if (sample.member.hasRead) this.#readMs = nowMs;
-    if (sample.member.id === undefined && this.#readMs > -Infinity) this.#downMs = nowMs;
+  }
+
+  addMember(sample: MemberSample, nowMs: number): void {
+    if (sample.state === "current") this.#readMs = nowMs;
+    if (sample.state !== "down" || !this.#member) this.#member = sample;
+    // After a packet loss, every daemon restarts its leaderless member. If that counted as a crash, a load
+    // balancer would have no server left when the network is back.
+    else if (this.#member.state !== "leaderless" && this.#readMs > -Infinity) this.#downMs = nowMs;
   }
 
   speed(nowMs: number): HostSpeed {
@@ -55,12 +65,13 @@ export class HostCondition {
     if (samples.length < AGREEING_SAMPLES) return { state: "unknown" };
     if (samples.every(({ networkMs = 0 }) => networkMs > SLOW_MS)) return { state: "slow", part: "network" };
     if (samples.every(({ diskMs = 0 }) => diskMs > SLOW_MS)) return { state: "slow", part: "disk" };
-    const { member } = samples.at(-1)!;
+    const member = this.#member;
     if (member && this.memberFault(nowMs) !== undefined) return { state: "unknown" };
     const isFast = samples.every(({ networkMs = Infinity, diskMs = Infinity }) =>
       Math.max(networkMs, diskMs) <= SLOW_MS
     );
-    return isFast ? { state: "fast", member: member?.id } : { state: "unknown" };
+    if (!isFast || member?.state === "down") return { state: "unknown" };
+    return { state: "fast", member: member?.id };
   }
 
   /** Returns why the managed member does not count towards etcd's quorum, if that is the case. */

@@ -1,6 +1,6 @@
 /**
- * Supervises a daemon's etcd member: bootstraps or joins a cluster, restarts etcd when it exits, and stops it
- * after the daemon has shut down.
+ * Supervises a daemon's etcd member: bootstraps or joins a cluster, restarts etcd when it exits or its
+ * connections have stalled, and stops it after the daemon has shut down.
  *
  * ```text
  *   start ──▶ STARTING ──▶ RUNNING ──▶ BACKOFF ──▶ STARTING        [supervise]
@@ -23,6 +23,7 @@ import { within } from "../../runtime/within.ts";
 import { EtcdFault, type MemberHealth } from "../../store/etcd/calls.ts";
 import type { ClusterMember, Membership } from "../../store/etcd/grpc_calls.ts";
 import { getFromMember, lookUpMembers, type TlsCredentials } from "../../store/etcd/member_socket.ts";
+import { isRefused } from "../host_monitor.ts";
 import { checkPorts, EtcdProcess, type ExitStatus, type MemberDirectory } from "./etcd_process.ts";
 import { Markers } from "./markers.ts";
 import {
@@ -56,6 +57,11 @@ const STABLE_MS = 30_000;
 const STARTUP_TIMEOUT_MS = 10_000;
 const POLL_MS = 100;
 const RECOVERY_POLL_MS = 1_000;
+const STALL_POLL_MS = 500;
+/** How long a member may lack a leader before its connections are suspected. An election takes up to 2 s. */
+const LEADERLESS_MS_MAX = 3_000;
+/** The same for a process that has never had a leader, and so has probably never been connected. */
+const NEVER_LED_MS_MAX = 30_000;
 
 /** The dependencies of a {@link Member}. */
 export interface MemberDependencies {
@@ -162,13 +168,14 @@ export class Member {
       backoffMs = Math.min(2 * backoffMs, BACKOFF_MS_MAX)
     ) {
       const sinceMs = performance.now();
+      const wasStalled = process && await this.#killIfStalled(process);
       const exit = await process?.exited;
       if (this.#stopping.signal.aborted) return;
       if (performance.now() - sinceMs > STABLE_MS) backoffMs = BACKOFF_MS;
-      if (exit) log.error("etcd.exited", { ...exit, retryInMs: backoffMs });
+      if (exit && !wasStalled) log.error("etcd.exited", { ...exit, retryInMs: backoffMs });
       try {
         if (process?.wasRemoved) this.#markers.write("removed");
-        await this.#sleep(backoffMs);
+        if (!wasStalled) await this.#sleep(backoffMs);
         process = await this.#spawn();
       } catch (error) {
         if (this.#stopping.signal.aborted) return;
@@ -177,6 +184,35 @@ export class Member {
         process = undefined;
       }
     }
+  }
+
+  /**
+   * Watches a process until it exits, and kills it if packet loss has left it without a leader. Resolves to
+   * whether it did.
+   *
+   * etcd keeps its connections to the other members through any packet loss. Each then stays stalled until
+   * its next TCP retransmission, so an interruption of 15 s would last for 26 s, and cost every holder its
+   * lock. A new process keeps dialing, and connects as soon as the network is back.
+   */
+  async #killIfStalled(process: EtcdProcess): Promise<boolean> {
+    const { status, log } = this.#dependencies;
+    let sawLeaderMs = performance.now();
+    let limitMs = NEVER_LED_MS_MAX;
+    while (!await within(process.exited, STALL_POLL_MS)) {
+      const health = await status();
+      // A member that does not respond is starting or is short of resources. A restart would not help it.
+      if (health?.hasLeader !== false) sawLeaderMs = performance.now();
+      if (health?.hasLeader) limitMs = LEADERLESS_MS_MAX;
+      const leaderlessMs = Math.round(performance.now() - sawLeaderMs);
+      if (leaderlessMs < limitMs) continue;
+      const unreachable = await this.#dependencies.peers.unreachable();
+      if (unreachable.length === 0 || (await status())?.hasLeader !== false) continue;
+      if (this.#stopping.signal.aborted || process.hasExited) break;
+      log.warn("etcd.reconnecting", { leaderlessMs, unreachable });
+      process.kill();
+      return true;
+    }
+    return false;
   }
 
   async #spawn(): Promise<EtcdProcess> {
@@ -527,6 +563,12 @@ export class Peers {
   async withHistory(): Promise<string[]> {
     const states = [...await this.queryOthers()];
     return states.filter(([, state]) => !(state instanceof Error) && state.hasHistory).map(([name]) => name);
+  }
+
+  /** Returns the names of the other hosts that neither respond nor refuse the connection. */
+  async unreachable(): Promise<string[]> {
+    const states = [...await this.queryOthers()];
+    return states.filter(([, state]) => state instanceof Error && !isRefused(state)).map(([name]) => name);
   }
 
   /** Returns a host's state, or an error if there is no valid response. */

@@ -26,6 +26,8 @@ import { runProgram } from "../../../clients/typescript/runtimes/toolbox.ts";
 const FAULT_MS = 12_000;
 /** Longer than the default grace period. */
 const SLOW_MS = 35_000;
+/** How soon after a total packet loss a lock must be granted. */
+const RESUME_MS = 5_000;
 /** Each holder keeps its lock until this file exists, and exits with 0 if it has not lost the lock. */
 const DONE = "done";
 const WAIT_UNTIL_DONE = `until [ -e ${DONE} ]; do sleep 0.2; done`;
@@ -74,6 +76,9 @@ const FAULTS: Record<string, (host: LabHost, lab: ClusterLab) => Promise<void>> 
     await sleep(FAULT_MS);
     space.heal();
   },
+  // The kernel retransmits after about 6, 13 and 26 s.
+  "total packet loss for 8 s": (_host, lab) => dropAllPackets(lab, 8_000),
+  "total packet loss for 15 s": (_host, lab) => dropAllPackets(lab, 15_000),
   async "[P-161] a slow disk"(host, lab) {
     await using _fault = slowDisk(host.space, 700);
     await Promise.all([expectRelief(host, lab, "disk"), sleep(SLOW_MS)]);
@@ -118,6 +123,23 @@ const FAULTS: Record<string, (host: LabHost, lab: ClusterLab) => Promise<void>> 
     }
   },
 };
+
+/** Cuts every host off, as when a switch reboots, and checks that grants resume soon afterwards. */
+async function dropAllPackets(lab: ClusterLab, ms: number): Promise<void> {
+  for (const { space } of lab.hosts) space.cut();
+  await sleep(ms);
+  for (const { space } of lab.hosts) space.heal();
+  const healedMs = performance.now();
+  const isGranted = async () => {
+    const request = {
+      base: `https://${lab.hosts[0]!.space.host}:13124`,
+      body: { name: crypto.randomUUID() },
+    };
+    return (await lab.request("POST /v1/locks", request)).status === 201;
+  };
+  await eventually("grants resume", isGranted, RESUME_MS);
+  console.log(`grants resumed after ${Math.round(performance.now() - healedMs)} ms`);
+}
 
 async function healthAt(host: LabHost): Promise<Health> {
   const { code, output, errors } = await host.run("distrilock status -o json");

@@ -1,15 +1,26 @@
 import { deepEqual, equal, match } from "node:assert/strict";
-import { HostCondition, type HostSample, PeerPath } from "../../../../server/observe/host_condition.ts";
+import {
+  HostCondition,
+  type HostSample,
+  type MemberSample,
+  PeerPath,
+} from "../../../../server/observe/host_condition.ts";
 
-const FAST: HostSample = { networkMs: 1, diskMs: 1, member: { id: "a1", hasRead: true } };
+type Sample = HostSample & { readonly member: MemberSample };
+
+const FAST: Sample = { networkMs: 1, diskMs: 1, member: { state: "current", id: "a1" } };
 const SLOW_DISK = { ...FAST, diskMs: 700 };
-const NO_READ = { ...FAST, member: { id: "a1", hasRead: false } };
-const DOWN = { ...FAST, member: { id: undefined, hasRead: false } };
+const NO_READ: Sample = { ...FAST, member: { state: "behind", id: "a1" } };
+const LEADERLESS: Sample = { ...FAST, member: { state: "leaderless", id: "a1" } };
+const DOWN: Sample = { ...FAST, member: { state: "down" } };
 
 /** Takes one sample per second, and returns the verdicts after the last. */
-function after(...samples: HostSample[]) {
+function after(...samples: Sample[]) {
   const condition = new HostCondition();
-  for (const [index, sample] of samples.entries()) condition.add(sample, 1_000 * (index + 1));
+  for (const [index, sample] of samples.entries()) {
+    condition.add(sample);
+    condition.addMember(sample.member, 1_000 * (index + 1));
+  }
   const nowMs = 1_000 * samples.length;
   return { speed: condition.speed(nowMs), fault: condition.memberFault(nowMs) ?? "" };
 }
@@ -33,6 +44,11 @@ Deno.test("[P-163] a member keeps working through an election, but not while it 
   match(after(NO_READ).fault, /behind/);
   match(after(FAST, DOWN, ...Array(5).fill(FAST)).fault, /down/);
   equal(after(FAST, DOWN, ...Array(8).fill(FAST)).fault, "");
+});
+
+Deno.test("[P-163] a member that was restarted without a leader works as soon as it serves a read", () => {
+  equal(after(FAST, LEADERLESS, DOWN, DOWN, LEADERLESS, FAST).fault, "");
+  match(after(FAST, LEADERLESS, FAST, DOWN, FAST).fault, /down/);
 });
 
 Deno.test("[P-162] a path is distrusted for as long again as it was interrupted, up to two minutes", () => {
