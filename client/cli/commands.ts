@@ -218,7 +218,7 @@ const RUN_OPTIONS: readonly OptionSpec[] = [
     name: "kill-after",
     value: "TIME",
     help:
-      "Delay between SIGTERM and SIGKILL if the lock is lost; at most half of --grace, --ttl and --max-hold (default 5s)",
+      "Delay between SIGTERM and SIGKILL if the lock is lost; at most half of --grace, --ttl and --max-hold (default 3s)",
   },
   ...SERVER_OPTIONS,
 ];

@@ -203,8 +203,11 @@ function readExitCode(text: string = String(EXIT_CODES.notAcquired)): number {
 const ONCE_GRACE_MS_DEFAULT = 600_000;
 /** A shorter grace period leaves no time to reconnect or to terminate the command. */
 const GRACE_MS_MIN = 1_000;
-/** Default delay between SIGTERM and SIGKILL. */
-const KILL_AFTER_MS_DEFAULT = 5_000;
+/**
+ * Default delay between SIGTERM and SIGKILL. It is what remains of the default grace period after an outage
+ * of 20 s, which a holder must survive, up to 3 s since the last ping, 2 s to reconnect, and the margins.
+ */
+const KILL_AFTER_MS_DEFAULT = 3_000;
 /**
  * The largest fraction of the grace period, TTL or maximum hold that the command may spend on cleanup. The
  * rest is needed for reconnects and for renewals, which are sent after a third of a TTL and after at most a

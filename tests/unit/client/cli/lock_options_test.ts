@@ -41,11 +41,11 @@ Deno.test("readLockPlan fills in the defaults", () => {
     everyMs: undefined,
     times: {
       graceMs: 30_000,
-      killAfterMs: 5_000,
+      killAfterMs: 3_000,
       ttlMs: undefined,
       maxHoldMs: undefined,
       atLeastMs: undefined,
-      leadMs: 5_250,
+      leadMs: 3_250,
     },
     command: ["echo", "-n", "--", "--help"],
   });
@@ -135,7 +135,7 @@ Deno.test("fitTimes adapts defaults to the specified durations", () => {
     const { graceMs, killAfterMs } = fitTimes({ ...GRACEFUL, ...given });
     return [graceMs, killAfterMs];
   };
-  deepEqual(fitted({}), [30_000, 5_000]);
+  deepEqual(fitted({}), [30_000, 3_000]);
   deepEqual(fitted({ graceMs: 3_000 }), [3_000, 750]);
   deepEqual(fitted({ killAfterMs: 30_000 }), [120_000, 30_000]);
   deepEqual(fitted({ killAfterMs: 7_000 }), [30_000, 7_000]);
@@ -159,6 +159,12 @@ Deno.test("fitTimes allows no cleanup time with --on-lost kill", () => {
   const times = fitTimes({ isGraceful: false, graceMs: 2_000, killAfterMs: 60_000 });
   equal(times.killAfterMs, 0);
   ok(times.leadMs <= 100);
+});
+
+Deno.test("fitTimes defaults let the command survive an outage of 20 s", () => {
+  const { graceMs, leadMs } = fitTimes(GRACEFUL);
+  const [sincePingMs, outageMs, reconnectMs] = [3_000, 20_000, 2_000];
+  ok(withoutMargin(graceMs) - leadMs > sincePingMs + outageMs + reconnectMs);
 });
 
 Deno.test("fitTimes defaults leave time to fail over from an unresponsive daemon", () => {
@@ -195,7 +201,7 @@ Deno.test("fitTimes always leaves time for a renewal after a third of the lifeti
 });
 
 Deno.test("[P-18] fitToGuarantee fits the cleanup time within the lock's validity when there is no grace period", () => {
-  const times = fitTimes({ ...GRACEFUL, graceMs: 0 });
+  const times = fitTimes({ ...GRACEFUL, graceMs: 0, killAfterMs: 5_000 });
   const fitted = (guaranteedMs: number, guarantee: "local" | "nfs" | "quorum" = "quorum") => {
     const { killAfterMs, leadMs } = fitToGuarantee(times, { guarantee, guaranteedMs });
     return [killAfterMs, leadMs];
