@@ -512,10 +512,11 @@ function environmentOf(lock: Lock): Record<string, string | undefined> {
   };
 }
 
-/** How long to retry a release, unless a signal interrupts. Long enough to cover a daemon restart. */
-const RELEASE_MS = 10_000;
-/** Cap on the extra release time for a failover, which takes up to half the grace period. */
-const FAILOVER_MS_MAX = 60_000;
+/**
+ * How long to retry a release, unless a signal interrupts. It is longer than in the libraries, and covers a
+ * failover, because nothing can release the lock once this process has exited.
+ */
+const RELEASE_MS = 5_000;
 /** A healthy daemon responds within this time. */
 const RESPONSE_MS = 1_000;
 
@@ -635,16 +636,18 @@ async function followConnection(
  * to false if the lock was already lost and so may not have covered the whole run.
  */
 async function release(run: HeldRun, end: CommandEnd): Promise<boolean> {
-  const { client, lock, signals, recorder } = run;
-  const failoverMs = Math.min(Math.ceil(client.grace / 2), FAILOVER_MS_MAX);
+  const { lock, signals, recorder } = run;
   const names = quoteNames(lock.names);
   let isRecorded = recorder === undefined;
   const timeout = new AbortController();
+  const startTimeout = () => onAbort(AbortSignal.timeout(RELEASE_MS), () => timeout.abort());
+  // Whoever has interrupted the command is waiting for this process to exit.
+  if (signals.interruption) startTimeout();
   const released = (async () => {
-    // An unrecorded run would be repeated, so keep trying for as long as the lock is held.
+    // An unrecorded run would be repeated, so otherwise keep trying for as long as the lock is held.
     if (recorder) await recorder.record(end);
     isRecorded = true;
-    onAbort(AbortSignal.timeout(failoverMs + RELEASE_MS), () => timeout.abort());
+    startTimeout();
     await lock.release();
   })();
   // After a timeout or a signal, the CLI exits without awaiting this promise.

@@ -135,9 +135,14 @@ func (c *Client) withSession(ctx context.Context, o *options, try func(*session)
 }
 
 // query sends a request that has no effects.
-func (c *Client) query(ctx context.Context, req request) (resp *message, err error) {
+func (c *Client) query(ctx context.Context, req request) (*message, error) {
 	ctx, cancel := withResponseTimeout(ctx, c.cfg.connectTimeout+responseTimeout)
 	defer cancel()
+	return c.awaitResponse(ctx, req)
+}
+
+// awaitResponse is like query, but waits through an outage as long as a request for a lock does.
+func (c *Client) awaitResponse(ctx context.Context, req request) (resp *message, err error) {
 	err = c.withSession(ctx, c.options(nil), func(s *session) error {
 		resp, err = s.roundTrip(ctx, &call{request: req})
 		return err

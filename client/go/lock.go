@@ -298,6 +298,19 @@ func (l *Lock) roundTrip(ctx context.Context, req request) (*call, error) {
 	}
 }
 
+// report sends an idempotent request about the lock, and leaves it to the background if the response is late.
+func (l *Lock) report(req request) {
+	req.Lock = l.id
+	done := make(chan struct{})
+	l.session.mu.Lock()
+	l.session.deliverLocked(req, func() { close(done) })
+	l.session.mu.Unlock()
+	select {
+	case <-done:
+	case <-time.After(responseTimeout):
+	}
+}
+
 func (l *Lock) extendLocked(sent time.Time, left time.Duration) {
 	l.deadline = later(l.deadline, safeDeadline(sent, left, min(l.ttl, l.maxHold)))
 	l.renewAt = sent.Add(l.renewEvery)

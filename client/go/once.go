@@ -78,11 +78,14 @@ func (c *Client) Once(
 	o.Kind = "job"
 	waitsForPeriod := o.wait == nil && !job.Force
 	if waitsForPeriod { // Callers must not pile up behind a slow run [P-120].
-		period, err := c.query(ctx, request{Op: "jobPeriod", jobFields: fields})
-		if err != nil {
+		switch period, err := c.awaitResponse(ctx, request{Op: "jobPeriod", jobFields: fields}); {
+		case err == nil:
+			WithWait(period.Wait.duration())(o)
+		case codeOf(err) == codeStoreUnavailable: // The request for the lock knows how to handle that.
+			waitsForPeriod = false
+		default:
 			return JobResult{}, err
 		}
-		WithWait(period.Wait.duration())(o)
 	}
 	l, err := c.acquire(ctx, ctx, name, o)
 	if waitsForPeriod && errors.Is(err, ErrBusy) && !errors.Is(err, context.DeadlineExceeded) {
@@ -135,7 +138,6 @@ func (r *jobRunner) run(ctx context.Context, l *Lock) (err error) {
 // finish records the outcome of a run that has returned runErr, even if ctx has ended.
 func (r *jobRunner) finish(ctx context.Context, l *Lock, runErr error) error {
 	fields := new(jobFields)
-	timeout := responseTimeout
 	lockErr := l.Err()
 	switch {
 	case lockErr != nil && time.Since(r.granted) >= l.maxHold/10*9: // A lock expires locally a little early.
@@ -143,7 +145,11 @@ func (r *jobRunner) finish(ctx context.Context, l *Lock, runErr error) error {
 	case lockErr != nil:
 		return cmp.Or(runErr, lockErr)
 	case runErr == nil:
-		fields.Outcome, timeout = "succeeded", storeRetryTimeout
+		fields.Outcome = "succeeded"
+		ctx, cancel := withResponseTimeout(context.Background(), storeRetryTimeout)
+		defer cancel()
+		_, err := l.roundTrip(ctx, request{Op: "finishJob", jobFields: fields})
+		return err
 	case ctx.Err() == context.Canceled:
 		fields.Outcome = "interrupted"
 	default:
@@ -152,11 +158,9 @@ func (r *jobRunner) finish(ctx context.Context, l *Lock, runErr error) error {
 			fields.Error = text[:min(len(text), maxJobErrorBytes)]
 		}
 	}
-	ctx, cancel := withResponseTimeout(context.Background(), timeout)
-	defer cancel()
-	_, err := l.roundTrip(ctx, request{Op: "finishJob", jobFields: fields})
 	// The run's own error matters more, and the server counts an unrecorded run as a failure anyway.
-	return cmp.Or(runErr, err)
+	l.report(request{Op: "finishJob", jobFields: fields})
+	return cmp.Or(runErr, lockErr)
 }
 
 // localTimeZone returns the zone in which cron schedules this process [P-122]. Package time knows it only as

@@ -236,8 +236,8 @@ func (s *session) cancelLocked(id int64) {
 	s.deliverLocked(request{Op: "cancel", Request: id}, func() {})
 }
 
-// deliverLocked sends a release or cancel in the background, and repeats it while its outcome is unknown
-// [P-109]. Any other error means that there is nothing left to free. It calls done with mu held.
+// deliverLocked sends an idempotent request in the background, and repeats it while its outcome is unknown
+// [P-109]. Any other error means that its lock or wait has ended. It calls done with mu held.
 func (s *session) deliverLocked(req request, done func()) {
 	c := &call{request: req}
 	c.onResponse = func(_ *message, err error) {

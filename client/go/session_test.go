@@ -128,6 +128,21 @@ func TestLossPrecedesEveryPromise(t *testing.T) {
 	}
 }
 
+func TestOnceRequestsItsLockDuringAStoreOutage(t *testing.T) {
+	ctx, c, s := newScript(t)
+	done := async(func() error {
+		_, err := c.Once(ctx, "a", Job{Every: time.Hour}, func(context.Context, Run) error { return nil })
+		return err
+	})
+	s.accept(resumableHello)
+	s.reject(s.expect("jobPeriod"), codeStoreUnavailable)
+	s.respond(s.expect("acquire"), grantFields)
+	s.respond(s.expect("startJob"), `"run":true`)
+	s.respond(s.expect("finishJob"), `"lock":1`)
+	s.respond(s.expect("release"), `"lock":1`)
+	wantErr(t, <-done, nil)
+}
+
 func TestContextReadsTheClock(t *testing.T) {
 	ctx, c, s := newScript(t)
 	l := s.grant(ctx, c, resumableHello)

@@ -50,6 +50,7 @@ import {
   type LockParams,
   markInUse,
   rejectGenerators,
+  releaseAfterWork,
   RESPONSE_MS,
 } from "./lock.ts";
 import {
@@ -485,7 +486,8 @@ export class Requester {
   request<T>(names: string | readonly string[], body: Body<T>): Promise<Awaited<T>>;
   /**
    * Acquires a lock, runs `body`, releases the lock, and resolves to the result of `body`. If both `body` and
-   * the release fail, the error from `body` is thrown.
+   * the release fail, the error from `body` is thrown. During an outage, waits 2 s for the release and then
+   * leaves it to the background.
    *
    * ```ts ignore
    * const total = await client.request("invoice/42", { wait: 30_000, reason: "rebill" }, async (lock) => {
@@ -548,7 +550,8 @@ export class Requester {
    * timer or scheduler has to call this method.
    *
    * Make `body` idempotent: a run that fails or dies halfway is repeated, up to `attempts` times. If clients
-   * disagree about the schedule, or a wrong clock blocks the job, a process warning is emitted.
+   * disagree about the schedule, or a wrong clock blocks the job, a process warning is emitted. During an
+   * outage, a successful run waits until its success is recorded or its lock is lost.
    *
    * ```ts ignore
    * await client.once("invoices", { schedule: "0 6 1 * *" }, async (lock, { due }) => {
@@ -661,7 +664,7 @@ export async function runHolding<T>(
   }
   try {
     if (finish) await finish();
-    await lock.release();
+    await releaseAfterWork(lock);
   } catch (error) {
     await lock[Symbol.asyncDispose]();
     if (error instanceof LockError) error.result = result;

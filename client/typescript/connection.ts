@@ -247,6 +247,8 @@ interface Pending {
    * it, and use `withCallerStack` if they fail.
    */
   readonly call: Error | undefined;
+  /** Stops the request from keeping the process alive. Idempotent. */
+  readonly releaseHold: (() => void) | undefined;
   /** Resolves the request. Returns false if the response is malformed. */
   accept(response: ServerResponse): boolean;
   reject(error: unknown): void;
@@ -315,6 +317,7 @@ export class Requests {
         conflictKey: conflictKeyOf(op, fields),
         createdMs: this.#clock.now(),
         call,
+        releaseHold,
         accept(response) {
           if (!isResponseTo(op, response)) return false;
           releaseHold?.();
@@ -483,6 +486,11 @@ export class Requests {
     assert(this.#readCount <= this.#sentCount, "the request was sent");
     this.#sendQueued();
     return true;
+  }
+
+  /** Lets the process exit although a request is pending. The request is still resent after a resume. */
+  moveToBackground(id: number): void {
+    this.#pending.get(id)?.releaseHold?.();
   }
 
   /** Rejects a pending request locally. */

@@ -63,7 +63,7 @@ const FOUND = new ConnectionError(CONNECTION_LOST);
 /** Operations that are safe to retry in another session. */
 const REPEATABLE: ReadonlySet<Operation> = new Set([
   ...["who", "explain", "list", "history", "top", "overview"] as const,
-  ...["jobs", "jobPeriod", "sessions", "status", "health"] as const,
+  ...["jobs", "sessions", "status", "health"] as const,
   ...["startAttempt", "getLease", "renewLease", "releaseLease", "registerJob"] as const,
 ]);
 

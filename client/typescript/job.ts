@@ -5,10 +5,10 @@
  */
 import { STEADY_CLOCK, wallTime } from "./clock.ts";
 import { isSettledFirst } from "./connection.ts";
-import { LockBusyError, LockError, LockLostError } from "./errors.ts";
+import { isDisconnect, LockBusyError, LockError, LockLostError } from "./errors.ts";
 import type { Failover } from "./failover.ts";
 import { timeZone } from "./host.ts";
-import { type Lock, sendForLock, sendForLostLock } from "./lock.ts";
+import { type Lock, reportForLock, sendForLock } from "./lock.ts";
 import { SCHEDULE_SEPARATOR } from "../protocol/job_text.ts";
 import { JOB_ERROR_BYTES_MAX } from "../protocol/limits.ts";
 import type { Checked, JobStart, ResponseByOperation } from "../protocol/messages.ts";
@@ -31,8 +31,8 @@ export interface JobCall {
   readonly signal: AbortSignal | undefined;
 }
 
-/** The part of a client that {@link acquireInPeriod} needs. */
-export type JobClient = Pick<Failover, "request">;
+/** The part of a client that jobs need. */
+export type JobClient = Pick<Failover, "request" | "current" | "session" | "hasLeft">;
 
 /**
  * Calls `acquire` with the time to wait for the job's lock. Unless the caller has set a limit or forces the
@@ -55,24 +55,38 @@ export async function acquireInPeriod(
   }
 }
 
-/** Resolves to undefined during an outage, which the request for the lock knows how to handle. */
+/**
+ * Waits for a server as long as a request for a lock does. With the shorter timeout of a query, a restart of
+ * the server would make every host miss the period. Resolves to undefined if the server cannot serve the
+ * request, because the request for the lock knows how to handle that.
+ */
 async function findPeriod(
   client: JobClient,
   { params, invokedMs, signal }: JobCall,
 ): Promise<ResponseByOperation["jobPeriod"] | undefined> {
-  signal?.throwIfAborted();
-  const response = client.request("jobPeriod", periodFields(params, invokedMs));
-  // After an abort, nothing awaits the response.
-  response.catch(() => {});
-  await isSettledFirst(response, signal);
-  signal?.throwIfAborted();
-  try {
-    return await response;
-  } catch (error) {
-    if (error instanceof LockError && ["STORE_UNAVAILABLE", "DRAINING"].includes(error.code)) {
-      return undefined;
+  for (;;) {
+    signal?.throwIfAborted();
+    const session = client.current ?? await client.session({ signal });
+    const { id, response } = session.requests.send(
+      "jobPeriod",
+      periodFields(params, invokedMs),
+      (all) => all,
+    );
+    // After an abort, nothing awaits the response.
+    response.catch(() => {});
+    if (!await isSettledFirst(response, signal)) {
+      session.requests.fail(id);
+      throw signal?.reason;
     }
-    throw error;
+    try {
+      return await response;
+    } catch (error) {
+      if (isDisconnect(error) && client.hasLeft(session)) continue;
+      if (error instanceof LockError && ["STORE_UNAVAILABLE", "DRAINING"].includes(error.code)) {
+        return undefined;
+      }
+      throw error;
+    }
   }
 }
 
@@ -121,14 +135,13 @@ export function hasTimedOut(lock: Lock): boolean {
 
 /**
  * Tries to record a run that did not succeed. Never rejects: the run's own error takes precedence, and an
- * unrecorded run still shows up as a failure.
+ * unrecorded run still shows up as a failure. During an outage, the request continues in the background.
  */
 export async function failJob(lock: Lock, result: JobResult): Promise<void> {
   // The client gives up a lock shortly before `maxHold`, while the server still accepts its requests.
-  const request = hasTimedOut(lock)
-    ? sendForLostLock(lock, "finishJob", { ...result, outcome: "timed-out" })
-    : finishJob(lock, result);
-  await request.catch(() => {});
+  if (hasTimedOut(lock)) result = { ...result, outcome: "timed-out" };
+  else if (!lock.held) return;
+  await reportForLock(lock, "finishJob", result).catch(() => {});
 }
 
 /** Bounds a chain of causes, which can be a cycle. */

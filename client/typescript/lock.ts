@@ -295,7 +295,8 @@ export interface Lock extends AsyncDisposable {
   toJSON(): Pick<Lock, "names" | "mode" | "token" | "guarantee" | "held" | "expires">;
   /**
    * Releases the lock if it is still held. Never throws a {@link LockError}, which could mask an error from
-   * the block. Use {@link signal} or {@link assertHeld} to detect a loss.
+   * the block. Use {@link signal} or {@link assertHeld} to detect a loss. During an outage, waits 2 s and
+   * then leaves the release to the background.
    */
   [Symbol.asyncDispose](): Promise<void>;
 }
@@ -309,9 +310,17 @@ export function sendForLock<O extends Operation>(
   return (lock as SessionLock).send(op, fields);
 }
 
-/** Sends a request about a lock that has expired locally, but that the server may still count as held. */
-export function sendForLostLock(lock: Lock, op: Operation, fields: object): Promise<void> {
-  return (lock as SessionLock).sendAfterLoss(op, fields);
+/**
+ * Sends a request about a lock that the server may still count as held, even if it has expired locally. Waits
+ * {@link RESPONSE_MS} for the response, and then leaves the request to the background.
+ */
+export function reportForLock(lock: Lock, op: Operation, fields: object): Promise<void> {
+  return (lock as SessionLock).report(op, fields);
+}
+
+/** Like `lock.release()`, but leaves the release to the background after {@link RESPONSE_MS}. */
+export function releaseAfterWork(lock: Lock): Promise<void> {
+  return lock instanceof SessionLock ? lock.releaseAfterWork() : lock.release();
 }
 
 /** Gives up a lock that is about to expire, so that its release counts as a loss. */
@@ -427,6 +436,8 @@ class SessionLock implements ShareableLock {
   #state: State = { name: "held" };
   /** The result of the pending or completed release. */
   #released: Promise<void> | undefined;
+  /** The id of the latest release request, or 0. */
+  #releaseId = 0;
   /** Yield notices that arrived before the caller received the lock. Undefined after `handOver`. */
   #earlyYields: Party[] | undefined = [];
   /** Cancels the delayed release scheduled by {@link lapse}. */
@@ -592,13 +603,16 @@ class SessionLock implements ShareableLock {
     return response!;
   }
 
-  /** Gives up after a short time, because the lock may have expired for lack of a server. */
-  async sendAfterLoss(op: Operation, fields: object): Promise<void> {
-    if (!this.#session.isConnected) return;
-    const { clock } = this.#session;
-    let disarm = () => {};
-    const timeout = new Promise<void>((resolve) => disarm = clock.after(RESPONSE_MS, resolve));
-    await Promise.race([this.#request(op, fields), timeout]).finally(disarm);
+  /** See {@link reportForLock}. */
+  async report(op: Operation, fields: object): Promise<void> {
+    const { requests } = this.#session;
+    let lastId = 0;
+    const reported = this.retryOnOutage(() => {
+      const { id, response } = requests.send(op, { lock: this.id, ...fields }, () => {});
+      lastId = id;
+      return this.#detectLoss(response);
+    });
+    if (!await this.#locks.briefWaits.wait(reported)) requests.moveToBackground(lastId);
   }
 
   /** Retries a request on `STORE_UNAVAILABLE` while the lock is held. Rejects with the last error. */
@@ -704,6 +718,22 @@ class SessionLock implements ShareableLock {
     return lost;
   }
 
+  /**
+   * The work has finished, so an outage can no longer affect its result. Waiting for the session to resume or
+   * expire would only delay the caller, which may be a process that has seconds left to shut down.
+   */
+  async releaseAfterWork(): Promise<void> {
+    const released = this.release();
+    try {
+      if (await this.#locks.briefWaits.wait(released)) return;
+    } catch (error) {
+      throw withCallerStack(error as Error);
+    }
+    this.#session.requests.moveToBackground(this.#releaseId);
+    released.catch((error) => this.#onReleaseError(error));
+    if (this.#loss) throw this.#loss;
+  }
+
   /** Releases the lock even if it has sharers. */
   releaseNow(): Promise<void> {
     this.setInUse(false);
@@ -737,12 +767,17 @@ class SessionLock implements ShareableLock {
 
   async #dispose(): Promise<void> {
     try {
-      await this.release();
+      await this.releaseAfterWork();
     } catch (error) {
-      if (!(error instanceof LockError)) throw error;
-      // The signal has already reported a loss.
-      if (!(error instanceof LockLostError)) this.#session.releaseFailed(this, error);
+      this.#onReleaseError(error);
     }
+  }
+
+  /** Reports the error of a release that has no caller to throw it to. */
+  #onReleaseError(error: unknown): void {
+    if (!(error instanceof LockError)) throw error;
+    // The signal has already reported a loss.
+    if (!(error instanceof LockLostError)) this.#session.releaseFailed(this, error);
   }
 
   /**
@@ -950,7 +985,9 @@ class SessionLock implements ShareableLock {
     };
     try {
       const fields = this.#state.name === "lost" ? { lock: this.id, expired: true } : { lock: this.id };
-      await this.#session.requests.send("release", fields, end).response;
+      const { id, response } = this.#session.requests.send("release", fields, end);
+      this.#releaseId = id;
+      await response;
     } catch (error) {
       // `NOT_HELD` counts as success. If the lock had been lost, a `lost` push would already have arrived.
       if (!(error instanceof LockError) || error.code !== "NOT_HELD") throw withCallerStack(error as Error);
@@ -1113,6 +1150,55 @@ class Share implements ShareableLock {
  */
 export const RESPONSE_MS = 2_000;
 
+/**
+ * Limits waits to {@link RESPONSE_MS}. Concurrent waits share one timer, because a timer for each release
+ * would add a third to the CPU time per lock.
+ */
+class BriefWaits {
+  readonly #session: Pick<LockSession, "clock">;
+  /** The deadline of each wait, earliest first. */
+  readonly #deadlines = new Map<(isSettled: boolean) => void, number>();
+  #disarm = () => {};
+
+  constructor(session: Pick<LockSession, "clock">) {
+    this.#session = session;
+  }
+
+  /** Awaits `promise`, and resolves to false if it is still pending at the deadline. */
+  wait(promise: Promise<void>): Promise<boolean> {
+    return new Promise((resolve, reject) => {
+      this.#deadlines.set(resolve, this.#session.clock.now() + RESPONSE_MS);
+      if (this.#deadlines.size === 1) this.#expire();
+      promise.then(() => {
+        this.#remove(resolve);
+        resolve(true);
+      }, (error) => {
+        this.#remove(resolve);
+        reject(error);
+      });
+    });
+  }
+
+  #remove(resolve: (isSettled: boolean) => void): void {
+    this.#deadlines.delete(resolve);
+    if (this.#deadlines.size === 0) this.#disarm();
+  }
+
+  /** Ends the waits that are overdue, and sets the timer for the next. */
+  #expire(): void {
+    const { clock } = this.#session;
+    for (const [resolve, deadlineMs] of this.#deadlines) {
+      const leftMs = deadlineMs - clock.now();
+      if (leftMs > 0) {
+        this.#disarm = clock.after(leftMs, () => this.#expire());
+        return;
+      }
+      this.#deadlines.delete(resolve);
+      resolve(false);
+    }
+  }
+}
+
 /** The locks of one session, by id. Acquires locks and routes server pushes to them. */
 export class Locks {
   readonly session: LockSession;
@@ -1121,10 +1207,12 @@ export class Locks {
    */
   readonly inUse: Map<number, Lock> = new Map();
   onWorkStopped: (id: number) => void = () => {};
+  readonly briefWaits: BriefWaits;
   readonly #locks = new Map<number, SessionLock>();
 
   constructor(session: LockSession) {
     this.session = session;
+    this.briefWaits = new BriefWaits(session);
   }
 
   /** The number of locks, including those that are being released. */

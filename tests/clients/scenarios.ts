@@ -137,6 +137,37 @@ scenario("releases the lock of a block that fails, and returns the block's error
   ok(await rival.tryAcquire("a"));
 });
 
+/** How long a block may take to return during an outage, with an allowance for a busy machine. */
+const RETURN_MS = 4_000;
+
+scenario(
+  "a block returns during an outage, and is released afterwards",
+  { needs: "closing" },
+  async (stage) => {
+    const { driver, rival, server } = await stage.start();
+    const blocks = [await driver.enter("a"), await driver.enter("b")];
+    server.kill("SIGKILL");
+    await server.status;
+    for (const block of blocks) driver.proceed(block);
+    await within("the blocks return", Promise.all(blocks.map((block) => block.succeeds())), RETURN_MS);
+    const again = driver.acquire("a");
+    await stage.server(server);
+    const { token } = await again.succeeds();
+    ok(token > blocks[0]!.token);
+    await rival.acquire("b", PROMPTLY);
+    deepEqual((await rival.who("a")).held.map((holder) => holder.token), [token]);
+  },
+);
+
+scenario("a block returns during a partition, and its process exits", { needs: "closing" }, async (stage) => {
+  const { driver, relay } = await stage.startWithRelay();
+  const block = await driver.enter("a");
+  relay.partition();
+  driver.proceed(block);
+  await within("the block returns", block.succeeds(), RETURN_MS);
+  await within("the driver exits", driver.close(), RETURN_MS);
+});
+
 scenario("[I-5] a repeated release succeeds, and leaves a later lock alone", {}, async (stage) => {
   const { driver, rival } = await stage.start();
   const first = await driver.hold("a");
@@ -729,6 +760,25 @@ scenario(
     equal((await driver.send("once", YEARLY_JOB).succeeds()).ran, true);
     const [job] = await rival.jobs();
     deepEqual(job?.runs.map(({ outcome }) => outcome).sort(), ["failed", "succeeded"]);
+  },
+);
+
+scenario(
+  "a job that fails during an outage returns, and is recorded afterwards",
+  { needs: "jobs" },
+  async (stage) => {
+    const { driver, rival, server } = await stage.start();
+    // The nested request fails during the outage, and so does the job.
+    const run = await driver.enter("job", { via: "once", inner: { name: "inner", waitMs: 0 } });
+    server.kill("SIGKILL");
+    await server.status;
+    driver.proceed(run);
+    // The nested request, the record and the release can each wait for a response.
+    await within("the job returns", run.fails("unavailable"), 2 * RETURN_MS);
+    await stage.server(server);
+    await rival.acquire("job", PROMPTLY);
+    const [job] = await rival.jobs();
+    deepEqual(job?.runs.map(({ outcome, error }) => [outcome, Boolean(error)]), [["failed", true]]);
   },
 );
 

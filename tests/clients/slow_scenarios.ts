@@ -21,6 +21,8 @@ export const SLOW_SCENARIOS: SlowScenario[] = [];
 const GRACE_MS = 30_000;
 const OUTAGE_MS = 20_000;
 const STOP_WORK_MS = 10_000;
+/** Longer than the connect timeout, and shorter than the outage that a session survives. */
+const RESTART_MS = 15_000;
 
 function scenario(title: string, needs: Feature, run: SlowScenario["run"]): void {
   SLOW_SCENARIOS.push({ title, needs, run });
@@ -111,6 +113,26 @@ scenario("[I-6] a holder survives a pause of 20 s", "sessions", async (stage) =>
     driver.signal("SIGCONT");
   });
 });
+
+for (const signal of ["SIGTERM", "SIGKILL"] as const) {
+  scenario(`a job waits for a server that restarts for 15 s (${signal})`, "jobs", async (stage) => {
+    const { driver, rival, server } = await stage.start();
+    const running = await driver.enter("running", { via: "once" });
+    const idleDriver = await stage.driver([server]);
+    await idleDriver.release(await idleDriver.hold("a")).succeeds();
+    server.kill(signal);
+    await server.status;
+    driver.proceed(running);
+    const due = idleDriver.send("once", { name: "due", schedule: "@yearly" });
+    await sleep(RESTART_MS);
+    ok(running.isPending, "a success is not reported before it is recorded");
+    await stage.server(server);
+    equal((await due.succeeds()).ran, true);
+    await running.succeeds();
+    const outcomes = (await rival.jobs()).map(({ runs }) => runs.map(({ outcome }) => outcome));
+    deepEqual(outcomes, [["succeeded"], ["succeeded"]]);
+  });
+}
 
 scenario(
   "a leader survives a server that is frozen for 8 s, and is replaced within 15 s",

@@ -11,10 +11,11 @@ import warnings
 from typing import Callable, NamedTuple, Optional, Sequence, Union
 
 from . import _clock as clock
-from ._errors import LockError, Message, ignoring, is_interrupt
+from ._errors import LockError, Message, NoSessionError, ignoring, is_interrupt
 from ._lock import BaseLock
 from ._options import Duration, OnceOptions, to_fields
-from ._waiting import Steps
+from ._session import Request, Session
+from ._waiting import Steps, sleep
 
 Schedule = Union[str, Sequence[str]]
 
@@ -52,20 +53,31 @@ class JobCall:
         """Returns whether a failed wait for the lock only means that the period has ended."""
         return self._waits_for_period and not is_interrupt(error)
 
-    def prepare(self, send: Callable[[str, Message], Steps[Message]], options: OnceOptions) -> Steps[None]:
+    def prepare(self, get_session: Callable[[], Steps[Session]], options: OnceOptions) -> Steps[None]:
         """Completes the lock's options. The default `wait` ends with the period, so that callers do not pile up."""
         options["kind"] = "job"
         if options.get("wait") is not None or self._params["force"]:
             return
         try:
-            period = yield from send("jobPeriod", self._period_fields())
+            period = yield from self._request_period(get_session)
         except LockError as error:
             # The request for the lock knows how to handle an outage.
-            if is_interrupt(error) or error.code not in ("STORE_UNAVAILABLE", "DRAINING", "SESSION_GONE"):
+            if is_interrupt(error) or error.code not in ("STORE_UNAVAILABLE", "DRAINING"):
                 raise
         else:
             options["wait"] = period["wait"] / 1000
             self._waits_for_period = True
+
+    def _request_period(self, get_session: Callable[[], Steps[Session]]) -> Steps[Message]:
+        """
+        Waits for a server as long as a request for a lock does. With the shorter timeout of a query, a restart of
+        the server would make every host miss the period.
+        """
+        while True:
+            session = yield from get_session()
+            with ignoring(NoSessionError):
+                return (yield from session.request("jobPeriod", self._period_fields()))
+            yield from sleep(clock.backoff(0))
 
     def start(self, lock: BaseLock) -> Steps[Optional[JobContext]]:
         """Returns None if the caller should skip the job."""
@@ -129,10 +141,13 @@ def _to_datetime(ms: int) -> datetime.datetime:
 
 
 def _report(lock: BaseLock, result: Message) -> Steps[None]:
-    """Never raises a LockError, which would hide the run's own. An unrecorded run still shows up as a failure."""
-    with ignoring(LockError):
-        fields = {"lock": lock._id, **result}
-        yield from lock._session.request("finishJob", fields, offline_timeout=clock.RESPONSE_SECONDS)
+    """
+    Never raises a LockError, which would hide the run's own. An unrecorded run still shows up as a failure.
+    During an outage, the request continues in the background.
+    """
+    request = Request("finishJob", {"lock": lock._id, **result})
+    lock._session.send(request)
+    yield from request.settled.wait(clock.RESPONSE_SECONDS)
 
 
 def _send(lock: BaseLock, op: str, fields: Callable[[], Message]) -> Steps[Message]:

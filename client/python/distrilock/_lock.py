@@ -137,6 +137,15 @@ class BaseLock:
                 self._session.track(self._id, None)
         return self._loss_text is None
 
+    def _release_after_work(self) -> Steps[bool]:
+        """
+        Ends a block, whose result an outage can no longer affect. The release then continues in the background,
+        because the caller may be a process that has seconds left to shut down.
+        """
+        with ignoring(NoResponseError):
+            return (yield from self._release(clock.RESPONSE_SECONDS))
+        return self._loss_text is None
+
     def _leave_own_sections(self) -> None:
         """Gives up the caller's part of a shared lock."""
         own = [section for section in self._sections if section.is_callers()]

@@ -771,7 +771,9 @@ class Session:
         frames = [request.resend_frame() for request in self._requests.values() if request.id not in waiting]
         self._output = bytearray()
         lost = {loss["lock"]: _loss(loss) for loss in response.get("lost", [])}
-        for lock_id in alive - (self._locks.keys() - lost.keys()) - self._requests.keys():
+        # A cancel would overtake the requests that precede a pending release, such as the outcome of a job.
+        releasing = {request.fields["lock"] for request in self._requests.values() if request.op == "release"}
+        for lock_id in alive - (self._locks.keys() - lost.keys()) - self._requests.keys() - releasing:
             # Cancel what was abandoned while disconnected, or it would block a retry for the same name.
             self.put(Request("cancel", {"request": lock_id}))
         self._output += b"".join(frames)

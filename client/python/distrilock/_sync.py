@@ -45,7 +45,7 @@ class Lock(BaseLock):
         taken = exit_handle(self)
         if failure is not None:
             run(release_quietly(taken))
-        elif not (taken and self.release()):
+        elif not (taken and run(self._release_after_work())):
             self.check()
 
     @property
@@ -250,7 +250,7 @@ class Client(BaseClient[Lock]):
             lock = run(self._enter(names, section, reentrant, within, **options))
             yield lock
             section.exit()
-            if not (section.taken and lock.release()) and not section.has_left:
+            if not (section.taken and run(lock._release_after_work())) and not section.has_left:
                 lock.check()
         except BaseException:
             section.exit()
@@ -281,7 +281,7 @@ class Client(BaseClient[Lock]):
             schedule=schedule, every=every, tz=tz, attempts=attempts, start_next=start_next, capture=capture,
             force=force,
         )
-        run(job.prepare(self._request, options))
+        run(job.prepare(self._session, options))
         with contextlib.ExitStack() as stack:
             try:
                 lock = stack.enter_context(self.lock(name, reentrant=False, within=None, **options))

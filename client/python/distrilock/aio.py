@@ -82,7 +82,7 @@ class Lock(BaseLock):
         taken = exit_handle(self)
         if failure is not None:
             await _run(release_quietly(taken))
-        elif not (taken and await self.release()):
+        elif not (taken and await _run(self._release_after_work())):
             self.check()
 
     @property
@@ -218,7 +218,7 @@ class Client(BaseClient[Lock]):
             lock = await _run(self._enter(names, section, reentrant, within, **options))
             yield lock
             section.exit()
-            if not (section.taken and await lock.release()) and not section.has_left:
+            if not (section.taken and await _run(lock._release_after_work())) and not section.has_left:
                 lock.check()
         except BaseException:
             section.exit()
@@ -262,7 +262,7 @@ class Client(BaseClient[Lock]):
             schedule=schedule, every=every, tz=tz, attempts=attempts, start_next=start_next, capture=capture,
             force=force,
         )
-        await _run(job.prepare(self._request, options))
+        await _run(job.prepare(self._session, options))
         async with contextlib.AsyncExitStack() as stack:
             try:
                 lock = await stack.enter_async_context(self.lock(name, reentrant=False, within=None, **options))

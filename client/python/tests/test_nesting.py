@@ -414,7 +414,7 @@ class ThreadNestingTest(unittest.TestCase):
         with mock.patch.object(lock._session, "stop_work", after_joining(lock, lock._session.stop_work)):
             lock.release()
         lock = self.client.acquire("a")
-        with mock.patch.object(lock, "release", after_joining(lock, lock.release)), lock:
+        with mock.patch.object(lock, "_release", after_joining(lock, lock._release)), lock:
             pass
         self.assertEqual([type(error) for error in refusals], [distrilock.LockLostError] * 2)
 

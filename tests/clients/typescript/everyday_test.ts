@@ -5,6 +5,7 @@ import { connect, ConnectionError, InvalidRequestError, LockBusyError } from "..
 import { hasOpenssl, makeCertificates } from "../../support/daemon/certificates.ts";
 import { commandArgv, runCommand } from "../../support/daemon/command.ts";
 import { startDaemon, startDaemonProcess, temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { within } from "../../support/eventually.ts";
 
 /** Runs a script that has imported `connect`, and returns its output. */
 async function runScript(
@@ -122,6 +123,15 @@ for (
     await client.acquire("a", { wait: 2_000 });
   });
 }
+
+Deno.test("a release in the background does not keep a process with unref alive", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess();
+  const text = `const client = await connect("${daemon.url}", { unref: true });
+    await using outer = await client.acquire("a");
+    console.log(await client.request("b", () => (Deno.kill(${daemon.pid}, "SIGSTOP"), "result")));`;
+  equal(await within("the process exits", runScript(directory.path, text, {}), 10_000), "result");
+});
 
 Deno.test("a nested distrilock lock fails at once, or shares the lock with --reentrant", async () => {
   await using daemon = await startDaemon();

@@ -24,23 +24,38 @@ final class JobRunner<E extends Exception> {
   }
 
   JobResult run() throws E, InterruptedException {
+    // Callers must not pile up behind a slow run [P-120].
     boolean waitsForPeriod = !request.has("wait") && !schedule.has("force");
-    LockRequest limited = request;
-    if (waitsForPeriod) { // Callers must not pile up behind a slow run [P-120].
-      var period = Operation.query(pool, "jobPeriod", schedule.toPeriodFields(invoked), false);
-      limited = request.maxWait(Duration.ofMillis(period.await().number("wait")));
-    }
+    Optional<Duration> periodWait = waitsForPeriod ? findPeriodWait() : Optional.empty();
+    LockRequest limited = periodWait.map(request::maxWait).orElse(request);
     SessionLock lock;
     try {
       lock = new Acquisition(pool, limited, Thread.currentThread()).start().await();
     } catch (LockBusyException e) {
-      if (waitsForPeriod) {
+      if (periodWait.isPresent()) {
         return new JobResult(false, "missed");
       }
       throw e;
     }
     try (lock) {
       return runIfDue(lock);
+    }
+  }
+
+  /**
+   * Returns the time until the period ends, and waits for a server as long as the request for the
+   * lock would. Returns nothing during a store outage, which that request knows how to handle.
+   */
+  private Optional<Duration> findPeriodWait() throws InterruptedException {
+    var fields = schedule.toPeriodFields(invoked);
+    var period = Operation.query(pool, "jobPeriod", fields, request.limits(pool.settings));
+    try {
+      return Optional.of(Duration.ofMillis(period.await().number("wait")));
+    } catch (LockException e) {
+      if (e.is("STORE_UNAVAILABLE")) {
+        return Optional.empty();
+      }
+      throw e;
     }
   }
 
@@ -94,10 +109,6 @@ final class JobRunner<E extends Exception> {
       String error = text.substring(0, Math.min(text.length(), ERROR_LENGTH_MAX));
       fields = Json.object("outcome", "failed", "error", schedule.has("hideError") ? null : error);
     }
-    try {
-      lock.roundTrip("finishJob", fields, Session.RESPONSE_TIMEOUT_MS);
-    } catch (LockException unrecorded) {
-      failure.addSuppressed(unrecorded); // The server counts the run as a failure anyway.
-    }
+    lock.report("finishJob", fields); // The server counts an unrecorded run as a failure anyway.
   }
 }

@@ -181,7 +181,12 @@ abstract class Operation<T> {
       SessionPool pool, String op, Map<String, Object> fields, boolean failsFast) {
     long connectMs = failsFast ? 0 : pool.settings.connectTimeoutMs;
     long timeoutMs = connectMs + Session.RESPONSE_TIMEOUT_MS;
-    return new Operation<Message>(pool, new Limits(pool.settings.graceMs, timeoutMs, failsFast)) {
+    return query(pool, op, fields, new Limits(pool.settings.graceMs, timeoutMs, failsFast));
+  }
+
+  static Operation<Message> query(
+      SessionPool pool, String op, Map<String, Object> fields, Limits limits) {
+    return new Operation<Message>(pool, limits) {
       @Override
       void attempt() {
         send(op, fields, this::onResponse);

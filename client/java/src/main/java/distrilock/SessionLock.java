@@ -308,6 +308,15 @@ final class SessionLock implements HeldLock {
     return roundTrip(Call.persistent(op, fields, (call, error) -> {}), timeoutMs);
   }
 
+  /** Like {@link #roundTrip}, but ignores errors, and leaves a slow request to the background. */
+  void report(String op, Map<String, Object> fields) {
+    fields.put("lock", id);
+    var done = new CompletableFuture<Void>();
+    Call call = Call.persistent(op, fields, (same, error) -> done.complete(null));
+    monitor.run(() -> session.send(call));
+    Threads.await(done, Session.RESPONSE_TIMEOUT_MS);
+  }
+
   private Message roundTrip(Call call, long timeoutMs) {
     try {
       return session.roundTrip(call, timeoutMs);

@@ -59,6 +59,18 @@ class SessionTest {
   }
 
   @Test
+  void aJobRequestsItsLockDuringAStoreOutage() throws Exception {
+    var daily = Schedule.cron("@daily");
+    var result = inThread(() -> client.once(LockRequest.of("b"), daily, run -> {}));
+    peer.refuse(peer.expect("jobPeriod"), "STORE_UNAVAILABLE");
+    peer.grant(peer.expect("acquire"));
+    peer.respond(peer.expect("startJob"), "run", true, "due", 0, "attempt", 1);
+    peer.respond(peer.expect("finishJob"));
+    peer.respond(peer.expect("release"));
+    assertTrue(result.get(5, TimeUnit.SECONDS).ran());
+  }
+
+  @Test
   void aLockThatAResumeDoesNotListIsLost() throws Exception {
     var loss = new CompletableFuture<LockLostException>();
     lock.onLost(loss::complete);
