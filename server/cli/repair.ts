@@ -10,7 +10,7 @@ import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { repairEtcd } from "../store/etcd/repair.ts";
 import { DirectoryError, SharingError } from "../store/directory/errors.ts";
 import { ifExists, openFile, RecordFile, syncDirectory } from "../store/directory/local/files.ts";
-import { type LocalRecord, LocalReplay } from "../store/directory/local/journal_time.ts";
+import { type Boot, bootOf, type LocalRecord, LocalReplay } from "../store/directory/local/journal_time.ts";
 import {
   checkLayout,
   makeDirectories,
@@ -66,9 +66,11 @@ async function repairDirectory(config: Config, options: RepairOptions): Promise<
   if (!await isDirectoryDamaged(config) && !cause && tokensAbove === undefined) return undefined;
   using owner = ownDirectory(directory);
   const status = readStatus(owner.file);
-  if (isLocalDamaged(directory, status) || cause) return salvage(directory, status, options);
-  using journal = new RecordFile(pathOf(directory, "journal"));
-  for (const _record of journal.read());
+  using libc = Libc.openIfAvailable(config.libc);
+  const boot = bootOf(libc);
+  if (isLocalDamaged(directory, status, boot) || cause) return salvage(directory, status, options);
+  using journal = new RecordFile<LocalRecord>(pathOf(directory, "journal"));
+  for (const _step of new LocalReplay().read(journal, status, boot, SYSTEM_CLOCK));
   // A token limit beside an empty journal would be damage.
   journal.prepare();
   raiseLimit(directory, tokensAbove ?? 0);
@@ -106,18 +108,19 @@ export async function isDirectoryDamaged(config: Config): Promise<boolean> {
   }
   using owner = ifExists(() => Deno.openSync(pathOf(config.directory, "owner")));
   // On Windows, a running daemon's lock keeps others from reading the file.
-  return isLocalDamaged(
-    config.directory,
-    owner && Deno.build.os !== "windows" ? readStatus(owner) : undefined,
-  );
+  const isReadable = owner && (Deno.build.os !== "windows" || owner.tryLockSync(false));
+  using libc = Libc.openIfAvailable(config.libc);
+  return isLocalDamaged(config.directory, isReadable ? readStatus(owner) : undefined, bootOf(libc));
 }
 
-function isLocalDamaged(directory: string, status: Status | undefined): boolean {
+function isLocalDamaged(directory: string, status: Status | undefined, boot: Boot): boolean {
   const path = pathOf(directory, "journal");
   using journal = new RecordFile<LocalRecord>(path, (path) => Deno.openSync(path));
   const replay = new LocalReplay();
   try {
-    if (ifExists(() => Deno.statSync(path))) { for (const record of journal.read()) replay.apply(record); }
+    if (ifExists(() => Deno.statSync(path))) {
+      for (const _step of replay.read(journal, status, boot, SYSTEM_CLOCK));
+    }
     checkExtent(directory, journal.extent, status);
   } catch (error) {
     if (error instanceof JournalDamagedError) return true;

@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { type Libc, readKernelText } from "../../ffi/libc.ts";
+import type { Libc } from "../../ffi/libc.ts";
 import { type Config, peerAddressOf } from "../config/config.ts";
 import { CountedCalls } from "../observe/counters.ts";
 import type { Clock } from "../runtime/clock.ts";
@@ -12,8 +12,8 @@ import type { ServiceContext } from "../service.ts";
 import { checkDirectoryAtStartup } from "../observe/checks/directory.ts";
 import { SharingError } from "../store/directory/errors.ts";
 import { LocalElection } from "../store/directory/local/election.ts";
-import type { Boot } from "../store/directory/local/journal_time.ts";
-import { makeDirectories, pathOf } from "../store/directory/local/owner.ts";
+import { bootOf } from "../store/directory/local/journal_time.ts";
+import { makeDirectories, pathOf, protectFromCleanup } from "../store/directory/local/owner.ts";
 import { checkSettings } from "../store/directory/local/settings.ts";
 import { LocalLockFiles } from "../store/directory/lock_files/lock_files.ts";
 import { NfsElection } from "../store/directory/nfs/election.ts";
@@ -75,6 +75,7 @@ export class Directory implements AsyncDisposable {
   #openLocal(context: ServiceContext, log: Log): Parts {
     const { config: { directory, keepFiles }, clock, limits } = context;
     const libc = this.#libc;
+    this.#resources.use(protectFromCleanup(directory));
     const openLockFiles: ServiceContext["openLockFiles"] = (host, { operations }) => {
       const calls = new CountedCalls(libc!, operations, clock.running);
       return new LocalLockFiles(host, {
@@ -134,12 +135,4 @@ function ownAddress(nfsAddress: string): string {
   const interfaces = Deno.networkInterfaces();
   if (interfaces.some(({ address }) => address === nfsAddress)) return nfsAddress;
   return interfaces.find(({ name, family }) => name !== "lo" && family === "IPv4")?.address ?? nfsAddress;
-}
-
-function bootOf(libc: Libc | undefined): Boot {
-  if (!libc) return { id: undefined, resolutionMs: 1_000, uptimeMs: () => Deno.osUptime() * 1_000 };
-  return {
-    id: readKernelText(libc, "/proc/sys/kernel/random/boot_id")?.trim(),
-    uptimeMs: () => libc.bootMs(),
-  };
 }

@@ -11,6 +11,7 @@ import {
   type HostSpeed,
   type MemberSample,
   PeerPath,
+  RoundTrip,
   SLOW_MS,
 } from "../observe/host_condition.ts";
 import type { Clock } from "../runtime/clock.ts";
@@ -47,6 +48,7 @@ export class HostMonitor implements Disposable {
   readonly #own: GrpcCalls | undefined;
   readonly #closed = new AbortController();
   #slowReadMs = -Infinity;
+  #roundTripMs: number | undefined;
   #disk: { readonly metrics: MemberMetrics; readonly averageMs: number | undefined } | undefined;
 
   constructor(options: HostMonitorOptions) {
@@ -59,6 +61,11 @@ export class HostMonitor implements Disposable {
 
   get speed(): HostSpeed {
     return this.#condition.speed(this.#options.clock.now());
+  }
+
+  /** The latest round trip to a majority of etcd's members, or 0 if it could not be measured. */
+  get roundTripMs(): number {
+    return this.#roundTripMs ?? 0;
   }
 
   /** See `HostCondition.memberFault`. Undefined with an external etcd. */
@@ -148,25 +155,35 @@ export class HostMonitor implements Disposable {
     return { state: await this.#read(own) ? "current" : "behind", id };
   }
 
-  /** Resolves to the time until a majority of the endpoints has served a call that needs no other member. */
   async #measureNetwork(): Promise<number | undefined> {
     const { clock } = this.#options;
+    const roundTrip = new RoundTrip(clock.now());
+    const timer = setInterval(() => roundTrip.tick(clock.now()), RoundTrip.TICK_MS);
+    this.#condition.onProbeSent(clock.now());
+    const isAnswered = await this.#probe().finally(() => clearInterval(timer));
+    if (isAnswered) this.#condition.onProbeAnswered(clock.now());
+    return this.#roundTripMs = isAnswered ? roundTrip.finish(clock.now()) : undefined;
+  }
+
+  /** Resolves to true as soon as a majority of the endpoints has served a call that needs no other member. */
+  async #probe(): Promise<boolean> {
+    const { clock } = this.#options;
     const sentMs = clock.now();
-    const majority = Promise.withResolvers<number>();
+    const majority = Promise.withResolvers<boolean>();
     let responses = 0;
     const calls = this.#clients.map(async (client, index) => {
       const path = this.#paths[index]!;
       try {
         await client.members();
         path.onResponse(clock.now());
-        if (++responses > this.#clients.length / 2) majority.resolve(clock.now() - sentMs);
+        if (++responses > this.#clients.length / 2) majority.resolve(true);
       } catch (error) {
         if (!(error instanceof EtcdFault)) throw error;
         if (isRefused(error)) path.onRefused();
         else if (error.ambiguous) path.onFailure(sentMs);
       }
     });
-    return await Promise.race([majority.promise, Promise.all(calls).then(() => undefined)]);
+    return await Promise.race([majority.promise, Promise.all(calls).then(() => false)]);
   }
 
   /** A member with a slow disk serves reads late, because it applies the active daemon's heartbeats late. */

@@ -48,7 +48,8 @@ export async function joinThrough(
   const tls = usesTls(config) ? (await import("../net/certificates.ts")).createPeerCertificate() : undefined;
   const keys = new Keys(config.etcdPrefix);
   const stepDownMs = stepDownMsOf(limits.clusterValidityMs);
-  const election = new EtcdElection({ ...connection, keys, clock, limits, log, stepDownMs });
+  const roundTripMs = () => monitor?.roundTripMs ?? 0;
+  const election = new EtcdElection({ ...connection, keys, clock, limits, log, stepDownMs, roundTripMs });
   election.resources.use(probe);
   election.resources.use(monitor);
   election.resources.use(membership);

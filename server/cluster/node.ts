@@ -39,7 +39,7 @@ import { nativeRefusal } from "../net/wrong_port.ts";
 import type { EtcdState } from "../observe/etcd_health.ts";
 import { type ClusterView, PROBE_TIMEOUT_MS } from "../observe/health_monitor.ts";
 import type { HostReport, ServerReport } from "../observe/health_report.ts";
-import type { FastHost } from "../observe/host_condition.ts";
+import { type FastHost, Relief } from "../observe/host_condition.ts";
 import { assert } from "../runtime/assert.ts";
 import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
 import { randomString } from "../runtime/random_string.ts";
@@ -47,6 +47,7 @@ import { unavailable } from "../runtime/refusal.ts";
 import { within } from "../runtime/within.ts";
 import { writeAll } from "../runtime/write_all.ts";
 import { Service, type ServiceContext, STOP_TIMEOUT_MS } from "../service.ts";
+import { inheritOwner } from "../store/directory/local/files.ts";
 import {
   type ActiveDaemon,
   type ActiveState,
@@ -136,6 +137,7 @@ export class ClusterNode {
   readonly #id = randomString(DAEMON_ID_BYTES);
   readonly #proxies: Proxies;
   readonly #backoff = new TakeoverBackoff();
+  readonly #relief = new Relief();
   #idle!: Service;
   #role: Role = { name: "standby" };
   /** Why the last poll failed, if it did. */
@@ -435,7 +437,8 @@ export class ClusterNode {
   /** Gives up etcd's leadership and the term if this host is slow and another one is not [P-161]. */
   async #relieve(): Promise<void> {
     const faster = this.#fasterHost;
-    if (!faster) return;
+    const isDue = this.#relief.add(faster !== undefined);
+    if (!faster || !isDue) return;
     // The leadership moves first, because a takeover needs several writes.
     await this.#options.monitor?.moveLeader(faster.member);
     if (this.#fasterHost && this.#role.name === "active") await this.#role.term.release();
@@ -543,6 +546,8 @@ export class ClusterNode {
     if (path === undefined || !mayUseUnixSocket(path)) return undefined;
     try {
       const listener = new Listener("peer", { path });
+      // Connecting requires write permission, which the umask denies to a standby of another user.
+      inheritOwner(path, 0o660);
       this.#acceptStandbys(listener);
       return listener;
     } catch (error) {

@@ -7,7 +7,7 @@
 import { rmSync, statfsSync } from "node:fs";
 import { dirname } from "node:path";
 import type { HistoryGap } from "../../client/protocol/messages.ts";
-import { openFile } from "../store/directory/local/files.ts";
+import { inheritOwner, openFile } from "../store/directory/local/files.ts";
 import { HistoryDatabase } from "./database.ts";
 import type { Batch, PeriodEnd, Query, QueryResult, RequestRecord } from "./entries.ts";
 
@@ -185,9 +185,13 @@ function lockFile(stem: string): LockedFile {
 }
 
 function openDatabase(file: LockedFile | undefined): HistoryDatabase {
+  if (!file) return new HistoryDatabase(":memory:");
   // SQLite would create the file readable by everyone.
-  if (file) openFile(file.path).close();
-  return new HistoryDatabase(file?.path ?? ":memory:");
+  openFile(file.path).close();
+  const database = new HistoryDatabase(file.path);
+  // SQLite's log gets this user's own group. After a crash, a daemon of another user could not open it.
+  inheritOwner(`${file.path}-wal`, 0o660);
+  return database;
 }
 
 /** Detects SQLITE_CORRUPT and SQLITE_NOTADB by their fixed texts, because Deno may omit `errcode`. */

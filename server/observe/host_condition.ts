@@ -7,7 +7,7 @@
 
 /** A host is slow if an fsync, or a round trip to a majority of etcd's members, takes longer. */
 export const SLOW_MS = 250;
-/** How many consecutive samples must agree. Hosts that slow down together then never look different. */
+/** How many consecutive samples must agree. */
 const AGREEING_SAMPLES = 3;
 /** Longer than an etcd election, during which no member serves reads. */
 const READ_GAP_MS_MAX = 5_000;
@@ -47,8 +47,19 @@ export class HostCondition {
   /** When the managed member last served a read, and when it last failed to respond after that. */
   #readMs = -Infinity;
   #downMs = -Infinity;
+  /** When the running sample's network probe was sent, unless it was answered in time. */
+  #probeSentMs = Infinity;
+
+  onProbeSent(nowMs: number): void {
+    this.#probeSentMs = nowMs;
+  }
+
+  onProbeAnswered(nowMs: number): void {
+    if (nowMs <= this.#probeSentMs + SLOW_MS) this.#probeSentMs = Infinity;
+  }
 
   add(sample: HostSample): void {
+    this.#probeSentMs = Infinity;
     this.#samples = [...this.#samples, sample].slice(-AGREEING_SAMPLES);
   }
 
@@ -65,6 +76,9 @@ export class HostCondition {
     if (samples.length < AGREEING_SAMPLES) return { state: "unknown" };
     if (samples.every(({ networkMs = 0 }) => networkMs > SLOW_MS)) return { state: "slow", part: "network" };
     if (samples.every(({ diskMs = 0 }) => diskMs > SLOW_MS)) return { state: "slow", part: "disk" };
+    // On a slow network, a sample can take seconds. If this host stayed fast until then, a host that has
+    // noticed the same slowness sooner would hand over to it.
+    if (nowMs > this.#probeSentMs + SLOW_MS) return { state: "unknown" };
     const member = this.#member;
     if (member && this.memberFault(nowMs) !== undefined) return { state: "unknown" };
     const isFast = samples.every(({ networkMs = Infinity, diskMs = Infinity }) =>
@@ -81,6 +95,51 @@ export class HostCondition {
       return "this server's etcd member is behind, or has no leader";
     }
     return undefined;
+  }
+}
+
+/**
+ * Decides when a slow host gives up its roles. Another host's verdict arrives late, and hosts that slow down
+ * or recover together finish their samples at different times. For a moment, one is then slow and another
+ * fast.
+ */
+export class Relief {
+  #count = 0;
+
+  /** Called after each sample. Returns whether another host has been faster for long enough. */
+  add(isAnotherFaster: boolean): boolean {
+    this.#count = isAnotherFaster ? this.#count + 1 : 0;
+    return this.#count >= AGREEING_SAMPLES;
+  }
+}
+
+/**
+ * Times a round trip, and separates the network's share from this process's own delay. A daemon that is busy,
+ * or short of CPU, reads a response long after it has arrived. Its timers are then late too.
+ */
+export class RoundTrip {
+  /** How often {@link tick} must be called. */
+  static readonly TICK_MS = 10;
+  readonly #sentMs: number;
+  #tickMs: number;
+  #stalledMs = 0;
+
+  constructor(sentMs: number) {
+    this.#sentMs = this.#tickMs = sentMs;
+  }
+
+  tick(nowMs: number): void {
+    const lateMs = nowMs - this.#tickMs - RoundTrip.TICK_MS;
+    // An idle process's timers are slightly late as well.
+    if (lateMs > RoundTrip.TICK_MS) this.#stalledMs += lateMs;
+    this.#tickMs = nowMs;
+  }
+
+  /** Returns the time, or undefined if it is unknown whether the network or this process was slow. */
+  finish(nowMs: number): number | undefined {
+    this.tick(nowMs);
+    const elapsedMs = nowMs - this.#sentMs;
+    return elapsedMs <= SLOW_MS || elapsedMs - this.#stalledMs > SLOW_MS ? elapsedMs : undefined;
   }
 }
 

@@ -154,7 +154,7 @@ export class Store implements Admitter {
       requests: () => this.table.allRequests(),
       maps: persistence.recovered.maps,
     });
-    this.values = new Values(this.map(VALUES_MAP), limits, () => persistence?.journal.requestSync?.());
+    this.values = new Values(this.map(VALUES_MAP), limits);
     const epochMs = () => this.epochMs;
     const table = this.table = new LockTable({ admitter: this, journal, effects, timers, limits, epochMs });
     this.recovery = new Recovery({

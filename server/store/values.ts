@@ -35,23 +35,17 @@ export type ExportedValue = readonly [fileName: string, value: StoredValue];
 export class Values implements ValueStore {
   readonly #rows: Map<string, StoredValue>;
   readonly #quotas: Quotas;
-  readonly #requestSync: () => void;
   readonly #countMax: number;
   /** The names whose value was set by a lock that is still held. */
   readonly #open = new Set<string>();
   #hasHashedKeys: boolean;
 
-  /**
-   * The given rows may exceed the limits [P-146]. `requestSync` is called
-   * for each new text. Otherwise a power failure could bring back an older one, marked as valid.
-   */
+  /** The given rows may exceed the limits [P-146]. */
   constructor(
     rows: Map<string, StoredValue>,
     { dataBytesMax = Infinity, locksMax = Infinity }: Pick<LockTableLimits, "dataBytesMax" | "locksMax"> = {},
-    requestSync = () => {},
   ) {
     this.#countMax = locksMax;
-    this.#requestSync = requestSync;
     this.#rows = rows;
     this.#quotas = new Quotas("--data-bytes-max", dataBytesMax);
     for (const [key, value] of rows) this.#count(key, value, 1);
@@ -77,7 +71,6 @@ export class Values implements ValueStore {
     if (refusal !== undefined) return noSpace(name, `no space is left for values; ${refusal}`);
     this.#open.add(name);
     this.#write(key, { text, isReleased: false, account: isGrowing ? account : old?.account });
-    this.#requestSync();
     return undefined;
   }
 
@@ -86,9 +79,7 @@ export class Values implements ValueStore {
     this.#open.add(name);
   }
 
-  /**
-   * A release also deletes an empty value. It needs no sync: without its record, the value is only invalid.
-   */
+  /** Called when the lock that has set the value ends. A release also deletes an empty value. */
   close(name: string, how: "released" | "died"): void {
     this.#open.delete(name);
     if (how === "died") return;
@@ -109,7 +100,6 @@ export class Values implements ValueStore {
     const name = lockNameOf(fileName);
     this.#hasHashedKeys ||= name === undefined;
     this.#write(name ?? HASHED + fileName, value);
-    this.#requestSync();
   }
 
   *export(): Generator<ExportedValue> {

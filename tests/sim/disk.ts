@@ -16,6 +16,7 @@ import {
 import type { Host, Process, World } from "./world.ts";
 
 const BLOCK_BYTES = 4_096;
+const SECTOR_BYTES = 512;
 
 interface RangeLock {
   readonly fd: number;
@@ -177,11 +178,22 @@ export class Disk implements FileCalls {
     }
   }
 
-  /** Reverts some of the files to their last sync. */
+  /** Each file keeps all of its unsynced data, none of it, or a torn tail. */
   losePower(): void {
     for (const inode of this.paths.values()) {
-      if (this.world.random.oneIn(3)) inode.synced = inode.bytes.slice();
-      else inode.bytes = inode.synced.slice();
+      const outcome = this.world.random.pick(["kept", "reverted", "torn"]);
+      if (outcome === "reverted") inode.bytes = inode.synced.slice();
+      if (outcome === "torn") this.#tear(inode);
+      inode.synced = inode.bytes.slice();
+    }
+  }
+
+  /** Zeroes some sectors of the appended data, as if the file's size had reached the disk before them. */
+  #tear({ bytes, synced }: Inode): void {
+    for (let start = synced.length; start < bytes.length;) {
+      const end = start - start % SECTOR_BYTES + SECTOR_BYTES;
+      if (this.world.random.oneIn(3)) bytes.fill(0, start, end);
+      start = end;
     }
   }
 

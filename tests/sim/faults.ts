@@ -150,12 +150,13 @@ export const FAULTS: readonly Fault[] = [
     stores: ["directory", "local"],
     isSevere: true,
     inject({ cluster, cluster: { world, servers, disk }, server, application }) {
+      // Fresh damage can pass for a torn tail (docs/internals/design/directories.md).
+      if (cluster.journal === "damaged") return;
       cluster.hasLostState = true;
       for (const each of servers) each.process.kill();
       server.host.bootAtMs = world.nowMs;
       disk.losePower();
       application.checker.powerLostAtMs = world.nowMs;
-      application.checker.mayLoseValues = true;
     },
   },
   {
@@ -333,6 +334,8 @@ function damageJournal({ cluster, application: { checker }, random }: Context): 
   if (!stored?.length || cluster.journal !== "intact" || etcd.state.space !== "free" || disk.hasFailed) {
     return;
   }
+  // Before the first start after a power failure, the damage could pass for a torn tail.
+  if (checker.powerLostAtMs > -Infinity && !cluster.active) return;
   if (store === "etcd") {
     const bytes = Uint8Array.from(stored);
     flipBit(bytes, random);
@@ -342,7 +345,9 @@ function damageJournal({ cluster, application: { checker }, random }: Context): 
   cluster.hasLostState = true;
   (cluster.active ?? servers[0]!).process.kill();
   // The operator repairs at once. The recovery pause outlasts every grace period and lease of the workload.
-  const operator = new Process(new Host(world, "ops"));
+  // A local repair runs on the servers' host, because another host's boot id would suggest a power failure.
+  const isLocal = store === "local" || store === "directory";
+  const operator = new Process(isLocal ? servers[0]!.host : new Host(world, "ops"), "ops");
   operator.after(0, async () => {
     while (cluster.journal !== "reported") await world.sleep(500);
     checker.mayLoseValues = true;

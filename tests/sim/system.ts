@@ -93,7 +93,11 @@ function libcOf(world: World, disk: Disk, isNfs: boolean): object {
     },
     changedMs: () => world.root.host.wallMs(),
     bootMs: () => world.current.host.uptimeMs(),
-    fileSystem: () => ({ type: isNfs ? 0x6969 : 0xef53, freeBytes: 2 ** 40, freeInodes: Infinity }),
+    fileSystem(fd: number) {
+      const diskType = isNfs ? 0x6969 : 0xef53;
+      const type = disk.descriptors.get(fd)?.path.startsWith("/proc/") ? 0x9fa0 : diskType;
+      return { type, freeBytes: 2 ** 40, freeInodes: Infinity };
+    },
     readLimit: (_resource: number, into: BigUint64Array) => (into.fill(65_536n), 0),
     tuneSocket: () => true,
     [Symbol.dispose]() {},

@@ -27,7 +27,7 @@ const RESTORED_WEIGHT_PER_MS = 5_000;
 
 /** Options of {@link EtcdElection}. */
 export interface EtcdElectionOptions
-  extends Pick<EtcdJournalOptions, "calls" | "keys" | "sizes" | "stepDownMs"> {
+  extends Pick<EtcdJournalOptions, "calls" | "keys" | "sizes" | "stepDownMs" | "roundTripMs"> {
   readonly clock: Clock;
   readonly log: Log;
   readonly limits: Pick<Limits, "etcdCallMs" | "clusterValidityMs">;

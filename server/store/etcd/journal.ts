@@ -60,6 +60,8 @@ export interface EtcdJournalOptions {
   readonly stepDownMs: number;
   /** How old the last confirmation may be while the journal counts as available. */
   readonly availableMs: number;
+  /** Returns the network's latest round trip to etcd, or 0 if it is unknown. */
+  readonly roundTripMs?: (() => number) | undefined;
   /** For tests. */
   readonly sizes?: { readonly chunkBytesMax: number; readonly snapshotWeightMin: number } | undefined;
 }
@@ -344,6 +346,8 @@ export class EtcdJournal implements JournalSink {
     };
     // After a pause of this process, the time may be up although etcd is healthy, so always try once.
     const leftMs = Math.max(this.#confirmedMs + stepDownMs - sentMs, TIMEOUT_MS_MIN);
+    // When the network slows down, growing the timeout by failures alone takes nearly until the step-down.
+    this.#timeoutMs = Math.max(this.#timeoutMs, 4 * (this.#options.roundTripMs?.() ?? 0));
     assert(!this.#isInFlight, "one transaction is in flight at a time");
     this.#isInFlight = true;
     this.#attempts++;

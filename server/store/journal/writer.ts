@@ -25,7 +25,6 @@ import {
   type MapName,
   type SavedRequest,
   type SavedSession,
-  VALUES_MAP,
 } from "./records.ts";
 
 /** What changes about a session during its life, besides its locks. */
@@ -129,8 +128,8 @@ export class JournalWriter implements TableJournal {
       const rows = this.#options.maps?.get(map) ?? [];
       return new JournaledMap(rows, (key, value) => {
         this.#records.push({ map, key, value });
-        // `Values` requests its own syncs, because marking a value as released needs none.
-        if (map !== VALUES_MAP) this.#options.journal.requestSync?.();
+        // No pause covers a lost row. A power failure could bring back an old value, or invalidate one.
+        this.#options.journal.requestSync?.();
       });
     };
     return getOrCreate(this.#maps, map, create) as Map<string, T>;

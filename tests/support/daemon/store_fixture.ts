@@ -171,12 +171,16 @@ export class FixtureDaemon {
       boot,
       owner: ownDirectory(directory),
     });
+    const persistence = await this.#journal.recover({ timers, pause }).catch((error) => {
+      this.#journal.close();
+      throw error;
+    });
     const store = this.store = new Store({
       effects: (effect) => this.#effects.push(effect),
       clock,
       timers,
       limits,
-      persistence: await this.#journal.recover({ timers, pause }),
+      persistence,
       openLockFiles: (host) =>
         new LocalLockFiles(host, {
           ...limits,

@@ -79,7 +79,7 @@ export class Checker {
   /** The tokens that an administrator has tried to break, and the sessions that one has tried to kick. */
   readonly revoked = new Set<number | string>();
   powerLostAtMs = -Infinity;
-  /** Set after a power failure or a repair, which can lose acknowledged values. */
+  /** Set after a rollback or a repair, which can lose acknowledged values. */
   mayLoseValues = false;
   /** When a wall clock was last stepped. */
   clockSteppedAtMs = -Infinity;
@@ -208,7 +208,7 @@ export class Checker {
 
   /** Whether acknowledged locks may really be gone: after a power failure, a disk failure or a repair. */
   get mayHaveLostLocks(): boolean {
-    return this.mayLoseValues || this.cluster.hasDiskFailed;
+    return this.mayLoseValues || this.powerLostAtMs > -Infinity || this.cluster.hasDiskFailed;
   }
 
   jobStarted(run: Omit<JobRun, "state">): JobRun {

@@ -35,6 +35,7 @@ export class LocalElection implements Election {
    */
   #owner: OwnerFile | undefined;
   #presence: Disposable | undefined;
+  #lastActive: ActiveDaemon | undefined;
 
   constructor(options: LocalElectionOptions) {
     this.#options = options;
@@ -46,7 +47,7 @@ export class LocalElection implements Election {
       const owner = this.#owner ??= new OwnerFile(directory);
       if (!candidate.isEligible || !owner.tryLock()) return void candidate.follow(this.#readActive());
       const socket = this.#publish(candidate.daemon);
-      this.#owner = undefined;
+      this.#owner = this.#lastActive = undefined;
       return new LocalJournal({ ...this.#options, owner, socket });
     });
   }
@@ -71,16 +72,19 @@ export class LocalElection implements Election {
     this.#owner = undefined;
   }
 
-  /** Returns undefined while the file is being written. A file that cannot be read is retried, too. */
+  /**
+   * Returns the last known daemon while the file is missing, unreadable or being written. Otherwise this
+   * standby would disconnect its clients from a daemon that is still active.
+   */
   #readActive(): ActiveDaemon | undefined {
     const { directory, log } = this.#options;
     try {
-      return readActive(directory);
+      this.#lastActive = readActive(directory) ?? this.#lastActive;
     } catch (error) {
       if (!isSystemError(error)) throw error;
       log.warn("directory.failed", { error });
-      return undefined;
     }
+    return this.#lastActive;
   }
 
   /** Tells the standbys where to connect, and returns the path of the term's socket. */

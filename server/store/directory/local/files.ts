@@ -35,7 +35,7 @@ export function makeSubdirectory(path: string): void {
  * Gives a new file its directory's owner and, if the group may write there, its group. The next daemon may
  * run as that owner or as another member of the group.
  */
-function inheritOwner(path: string, groupMode: number): void {
+export function inheritOwner(path: string, groupMode: number): void {
   const { uid, gid, mode } = Deno.statSync(dirname(path));
   if (Deno.build.os === "windows") return;
   const attempt = (change: () => void) => {
@@ -143,15 +143,17 @@ export class RecordFile<T extends object> implements Disposable {
 
   /**
    * Yields the records of the complete lines, and changes nothing. Throws a {@link JournalDamagedError} for a
-   * damaged or missing line, unless this is a salvage, and the errors of {@link checkFormat}.
+   * damaged or missing line, and the errors of {@link checkFormat}. A salvage skips such a line instead. If
+   * `mayBeTorn` is true of the extent before the line, the file ends there.
    */
-  *read({ isSalvage = false } = {}): Generator<T> {
+  *read({ isSalvage = false, mayBeTorn = (_extent: Extent): boolean => false } = {}): Generator<T> {
     assert(this.#bytes === 0 && !this.#next, "a file is read before it is written");
     for (let length = CHUNK_BYTES;;) {
       const start: number = this.#bytes;
       const chunk = readAt(this.#current, start, length);
       for (const { records, offset = this.#bytes, end } of decodeLines(chunk)) {
         if (!isSalvage && (!records || offset !== this.#bytes)) {
+          if (mayBeTorn(this.extent)) return;
           const fault = records ? "a line is missing" : "bad checksum";
           throw new JournalDamagedError(this.#path, `${fault} at byte ${this.#bytes}`);
         }
@@ -183,7 +185,7 @@ export class RecordFile<T extends object> implements Disposable {
     this.sync();
   }
 
-  /** Prepares a file that has been read for appends: cuts off an incomplete line, or writes the first one. */
+  /** Prepares a file that has been read for appends: cuts off a torn end, or writes the first line. */
   prepare(): void {
     this.#current.truncateSync(this.#bytes);
     if (this.#bytes === 0) this.append([{ ...FORMAT, generation: this.#generation } as T]);

@@ -11,9 +11,10 @@
  *   nothing is granted. Only pongs are released, so that connected holders keep their locks. The file remains
  *   a correct journal of everything that clients were told.
  *
- * A power failure loses the lines that were not synced. Values, jobs and locks with a grace period above
- * {@link UNSYNCED_GRACE_MS_MAX} are synced. For the other locks, the first daemon after a reboot applies the
- * recovery rule (`../../recovery.ts`). So does a daemon that finds unsynced lines missing without a reboot.
+ * A power failure loses or tears the lines that were not synced. Values, jobs and locks with a grace period
+ * above {@link UNSYNCED_GRACE_MS_MAX} are synced. For the other locks, the first daemon after a reboot
+ * applies the recovery rule (`../../recovery.ts`). So does a daemon that finds unsynced lines missing without
+ * a reboot.
  *
  * @module
  */
@@ -120,14 +121,13 @@ export class LocalJournal implements Term, JournalSink {
 
   /** Also rejects with a DirectoryError. */
   async recover({ timers, pause }: RecoverOptions): Promise<Persistence> {
-    const { directory, owner, clock } = this.#options;
+    const { directory, owner, boot, clock } = this.#options;
     assert(this.#state === "recovering", "a journal is recovered once");
     owner.checkLinked();
     const status = readStatus(owner.file);
     const replay = new LocalReplay();
     let count = 0;
-    for (const record of this.#file.read()) {
-      replay.apply(record);
+    for (const _step of replay.read(this.#file, status, boot, clock)) {
       if (++count % RECORDS_PER_SLICE === 0) await pause();
     }
     checkExtent(directory, this.#file.extent, status);
@@ -160,7 +160,8 @@ export class LocalJournal implements Term, JournalSink {
     const written = pauseMs > 0 && status ? status.written : this.#file.extent;
     this.#status = { ...this.#status, written, synced: this.#file.extent };
     this.#unsyncedMs = pauseMs;
-    this.#needsSync = pauseMs > 0;
+    // Otherwise, damage to this boot's first line would pass for a power failure in the previous boot.
+    this.#needsSync = true;
     for (const lock of state.requests()) this.#cover(graceMsOfSaved(lock));
     this.#state = "writing";
     // The request shares a line with the first timestamp of this boot, which hides the reboot from now on.
@@ -341,7 +342,7 @@ export class LocalJournal implements Term, JournalSink {
     this.#noteExtent({ isSynced: true });
   }
 
-  /** Makes a changed bound on the unsynced grace periods durable. */
+  /** Makes the status durable if its bound on the unsynced grace periods has changed, or is NaN. */
   #syncStatus(): void {
     if (this.#status.unsyncedMs === this.#unsyncedMs) return;
     const { file } = this.#options.owner;
@@ -388,8 +389,12 @@ export class LocalJournal implements Term, JournalSink {
 
   finishCompaction(): void {
     this.#compact(() => this.#file.finishCompaction());
-    // The status must describe the new file, or its truncation would go unnoticed.
-    if (this.#state === "writing") this.#sync();
+    if (this.#state !== "writing") return;
+    // The status must durably describe the new file. Otherwise its truncation would go unnoticed, and a power
+    // failure that tears its next line would count as damage.
+    this.#sync();
+    this.#status = { ...this.#status, unsyncedMs: NaN };
+    this.#orWarn(() => this.#syncStatus());
   }
 
   /** Runs a step of a compaction. After a failure, the old file remains the journal. */

@@ -6,12 +6,18 @@
  * @module
  */
 import { isFields } from "../../../../client/protocol/codec.ts";
+import { type Libc, readKernelText } from "../../../../ffi/libc.ts";
 import type { Clock } from "../../../runtime/clock.ts";
 import type { JournalRecord } from "../../journal/records.ts";
 import { Replay } from "../../journal/replay.ts";
+import type { RecordFile } from "./files.ts";
+import { isUnsynced, type Status } from "./status.ts";
 
 /** Boot times this close belong to the same boot. Without libc, the uptime is in whole seconds. */
 const BOOT_TOLERANCE_MS = 3_000;
+const BOOT_ID_PATH = "/proc/sys/kernel/random/boot_id";
+/** See statfs(2). */
+const PROC_SUPER_MAGIC = 0x9fa0;
 
 /** The current boot of the host. */
 export interface Boot {
@@ -21,6 +27,25 @@ export interface Boot {
   readonly resolutionMs?: number;
   /** Returns the milliseconds since boot. */
   uptimeMs(): number;
+}
+
+/** Returns the boot of this host. */
+export function bootOf(libc: Libc | undefined): Boot {
+  if (!libc) return { id: undefined, resolutionMs: 1_000, uptimeMs: () => Deno.osUptime() * 1_000 };
+  return { id: readBootId(libc), uptimeMs: () => libc.bootMs() };
+}
+
+/**
+ * systemd-nspawn and LXC mount a file with a random id over the kernel's. That id is ignored, or a takeover
+ * by another container would count as a power failure. The clocks then show whether the host has rebooted.
+ */
+function readBootId(libc: Libc): string | undefined {
+  const fd = libc.openForReading(BOOT_ID_PATH);
+  if (fd < 0) return undefined;
+  const fileSystem = libc.fileSystem(fd);
+  libc.close(fd);
+  if (typeof fileSystem === "number" || fileSystem.type !== PROC_SUPER_MAGIC) return undefined;
+  return readKernelText(libc, BOOT_ID_PATH)?.trim();
 }
 
 /** The journal's time, and the host's clocks at the same instant. */
@@ -46,6 +71,27 @@ export class LocalReplay {
   apply(record: LocalRecord): void {
     if (isFields(record) && "atMs" in record) this.last = record as Timestamp;
     else this.state.apply(record);
+  }
+
+  /**
+   * Applies the records of a file, and yields after each. Throws as `RecordFile.read` does.
+   *
+   * A disk writes unsynced blocks in any order, so a power failure can leave zeros among intact lines. The
+   * journal then ends at the first bad line, and the recovery pause covers the rest. Without a reboot the
+   * page cache has every write, so a bad line is damage. A term syncs its first timestamp, so `last` shows
+   * the boot in which the unsynced lines were written.
+   */
+  *read(
+    file: RecordFile<LocalRecord>,
+    status: Status | undefined,
+    boot: Boot,
+    clock: Clock,
+  ): Generator<void> {
+    const hasRebooted = () => !this.last || downtimeSince(this.last, boot, clock) === undefined;
+    for (const record of file.read({ mayBeTorn: (extent) => isUnsynced(extent, status) && hasRebooted() })) {
+      this.apply(record);
+      yield;
+    }
   }
 
   /** Returns the records that recreate this state. */

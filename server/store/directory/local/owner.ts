@@ -45,6 +45,18 @@ export function makeDirectories(directory: string, libc: Libc | undefined): unkn
   }
 }
 
+/**
+ * Keeps systemd-tmpfiles out of the private subdirectory until the result is disposed. Below /tmp, it would
+ * delete the files that an idle daemon has not touched for some days, including the journal. It skips a
+ * directory that is locked (tmpfiles.d(5)).
+ */
+export function protectFromCleanup(directory: string): Disposable | undefined {
+  if (Deno.build.os !== "linux") return undefined;
+  using resources = new DisposableStack();
+  resources.use(Deno.openSync(privateDirectoryOf(directory))).lockSync(false);
+  return resources.move();
+}
+
 /** Returns the path of one of a directory's files. Only the old format has a ledger. */
 export function pathOf(
   directory: string,

@@ -37,6 +37,14 @@ export function isShorter([generation, bytes]: Extent, expected: Extent = [0, 0]
   return generation === expected[0] ? bytes < expected[1] : generation < expected[0];
 }
 
+/**
+ * Whether no sync is known to cover the line at this extent. A new file gets its status before its first
+ * unsynced line, so the lines of another generation are all synced.
+ */
+export function isUnsynced([generation, bytes]: Extent, status: Status | undefined): boolean {
+  return generation === status?.synced[0] && bytes >= status.synced[1];
+}
+
 /** Throws a JournalDamagedError if a journal of this extent lacks lines that no power failure can lose. */
 export function checkExtent(directory: string, extent: Extent, status: Status | undefined): void {
   const path = pathOf(directory, "journal");

@@ -262,7 +262,8 @@ export class LocalLockFiles extends LockFiles {
   override restore(name: string, union: Mode): void {
     super.restore(name, union);
     const file = this.files.get(name);
-    if (!file || file.locked >= file.needed) return;
+    // A taken file must stay polled, or its loss would be reported later, and revoke other holders.
+    if (!file || file.isTaken || file.locked >= file.needed) return;
     // Lock at once, because a program can take the file for as long as it is unlocked.
     if (this.#lock(file, file.needed) === "locked") this.polled.delete(file);
   }

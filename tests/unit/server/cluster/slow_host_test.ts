@@ -3,6 +3,7 @@ import { deepEqual, equal } from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "../../../../client/mod.ts";
 import type { HostSpeed } from "../../../../server/observe/host_condition.ts";
+import { EtcdFault } from "../../../../server/store/etcd/calls.ts";
 import { TestCluster } from "../../../support/etcd/test_cluster.ts";
 import { eventually } from "../../../support/eventually.ts";
 
@@ -14,6 +15,7 @@ const REACTION_MS = 800;
 class FakeMonitor {
   readonly memberFault = undefined;
   stalledPeers: string[] = [];
+  roundTripMs = 0;
   readonly leaderTargets = new Set<string | undefined>();
   #isClosed = false;
 
@@ -59,6 +61,58 @@ Deno.test("[P-161] a slow daemon hands over only to a fast one, and its holders 
   deepEqual([...second.leaderTargets], ["f1"]);
   equal(third.leaderTargets.size, 0);
   await lock.release();
+});
+
+/** Takes a sample only when the test says so. */
+class ManualMonitor extends FakeMonitor {
+  sample!: () => Promise<void>;
+
+  override run(onSample: () => Promise<void>): Promise<void> {
+    this.sample = onSample;
+    return Promise.resolve();
+  }
+}
+
+Deno.test("[P-161] no role moves if hosts slow down or recover within two samples of each other", async () => {
+  await using cluster = new TestCluster();
+  const monitor = new ManualMonitor(SLOW);
+  const active = await cluster.start({ monitor });
+  await cluster.start({ monitor: new FakeMonitor(FAST) });
+  await sleep(REACTION_MS);
+
+  for (const speed of [SLOW, SLOW, FAST, SLOW, SLOW]) {
+    monitor.speed = speed;
+    await monitor.sample();
+  }
+  equal(monitor.leaderTargets.size, 0);
+  equal(active.daemon.isActive, true);
+
+  await monitor.sample();
+  deepEqual([...monitor.leaderTargets], ["f1"]);
+  await eventually("the slow daemon has handed over", () => !active.daemon.isActive);
+});
+
+Deno.test("[P-161] the active daemon keeps its term when the network suddenly slows down", async () => {
+  await using cluster = new TestCluster();
+  const calls = cluster.etcd.calls();
+  let [latencyMs, slowCommits] = [0, 0];
+  cluster.etcd.calls = () => ({
+    ...calls,
+    async transact(transaction, timeoutMs = Infinity) {
+      await sleep(Math.min(latencyMs, timeoutMs));
+      if (latencyMs > timeoutMs) throw new EtcdFault("no response", { ambiguous: true, reason: "failed" });
+      if (latencyMs > 0) slowCommits++;
+      return await calls.transact(transaction);
+    },
+  });
+  const monitor = new FakeMonitor(SLOW);
+  await cluster.start({ monitor, flags: ["--cluster-validity=4s"] });
+
+  [latencyMs, monitor.roundTripMs] = [1_300, 600];
+  const hasSteppedDown = () => cluster.log.some(({ event }) => event === "cluster.stepped_down");
+  await eventually("two commits succeed", () => slowCommits >= 2 || hasSteppedDown());
+  latencyMs = 0;
+  equal(hasSteppedDown(), false);
 });
 
 Deno.test("[P-161] a slow standby still takes over if no fast daemon is left", async () => {

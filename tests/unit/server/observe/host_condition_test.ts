@@ -4,6 +4,7 @@ import {
   type HostSample,
   type MemberSample,
   PeerPath,
+  RoundTrip,
 } from "../../../../server/observe/host_condition.ts";
 
 type Sample = HostSample & { readonly member: MemberSample };
@@ -31,6 +32,38 @@ Deno.test("[P-161] a host is slow or fast only after three samples that agree", 
   equal(after(SLOW_DISK, SLOW_DISK).speed.state, "unknown");
   equal(after(FAST, SLOW_DISK, SLOW_DISK).speed.state, "unknown");
   equal(after(SLOW_DISK, FAST, FAST).speed.state, "unknown");
+});
+
+Deno.test("[P-161] a host stops being fast when a round trip is overdue, long before its sample ends", () => {
+  const condition = new HostCondition();
+  for (let count = 0; count < 3; count++) condition.add(FAST);
+
+  // Only the read is slow, as when the disk of etcd's leader is.
+  condition.onProbeSent(3_000);
+  condition.onProbeAnswered(3_001);
+  equal(condition.speed(5_000).state, "fast");
+  condition.add(FAST);
+
+  condition.onProbeSent(5_000);
+  equal(condition.speed(5_250).state, "fast");
+  equal(condition.speed(5_251).state, "unknown");
+  condition.onProbeAnswered(5_600);
+  equal(condition.speed(8_000).state, "unknown");
+});
+
+Deno.test("[P-161] a round trip is slow only if it is so without the daemon's own delay", () => {
+  const timeOf = (...turnsMs: number[]) => {
+    const roundTrip = new RoundTrip(0);
+    let nowMs = 0;
+    for (const turnMs of turnsMs) roundTrip.tick(nowMs += turnMs);
+    return roundTrip.finish(nowMs);
+  };
+  const idle = Array(25).fill(12);
+  equal(timeOf(...idle), 300);
+  equal(timeOf(...idle, 500), 800);
+  equal(timeOf(200), 200);
+  equal(timeOf(900), undefined);
+  equal(timeOf(...Array(10).fill(40)), undefined);
 });
 
 Deno.test("[P-161] a host that is cut off, or whose member is down, is not fast", () => {

@@ -1,8 +1,8 @@
 // The journal in a local directory, with a simulated clock.
-import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
+import { deepEqual, equal, match, ok, rejects, throws } from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { compatible, MODES } from "../../../../client/protocol/modes.ts";
-import { isDirectoryDamaged } from "../../../../server/cli/repair.ts";
+import { isDirectoryDamaged, runRepair } from "../../../../server/cli/repair.ts";
 import { readConfig } from "../../../../server/config/config.ts";
 import { openFile, RecordFile } from "../../../../server/store/directory/local/files.ts";
 import { UNSYNCED_GRACE_MS_MAX } from "../../../../server/store/directory/local/journal.ts";
@@ -145,7 +145,83 @@ Deno.test("[P-59] an acknowledged value survives a power failure", async () => {
   disk.losePower(fixture);
 
   const daemon = await fixture.restart();
-  equal(daemon.readValue("x")?.text, "newer");
+  deepEqual(daemon.readValue("x"), { text: "newer", valid: true });
+});
+
+/** Kills a daemon that has synced the value "synced", and then written the locks "torn" and "intact". */
+async function killWithUnsyncedLines(fixture: StoreFixture): Promise<void> {
+  const daemon = await fixture.restart();
+  const lock = daemon.grant("value");
+  daemon.setValue(lock, "synced");
+  daemon.release(lock);
+  for (const name of ["torn", "intact"]) daemon.grant(name, { session: RESUMABLE });
+  daemon.kill();
+}
+
+/** Overwrites the first occurrence of a text in the journal with zeros. */
+function zero(fixture: StoreFixture, text: string): void {
+  const path = pathOf(fixture.directory, "journal");
+  Deno.writeTextFileSync(path, Deno.readTextFileSync(path).replace(text, "\0".repeat(text.length)));
+}
+
+function configOf({ directory }: StoreFixture) {
+  return readConfig([`--directory=${directory}`], () => undefined, () => "");
+}
+
+Deno.test("[I-12] [I-21] a power failure may tear the unsynced lines, which is not damage", async () => {
+  using fixture = new StoreFixture();
+  await killWithUnsyncedLines(fixture);
+  zero(fixture, "torn");
+  fixture.boot = "second";
+
+  equal(await isDirectoryDamaged(configOf(fixture)), false);
+  match(await runRepair(configOf(fixture), { tokensAbove: 1 }), /^The journal is not damaged/);
+  const daemon = await fixture.restart();
+  match(daemon.refusal("torn").message, /paused for 2 s, because .* after a power failure/);
+  equal(waitedMs(fixture, daemon, "torn"), GRACE_MS);
+  deepEqual((await fixture.restart()).readValue("value"), { text: "synced", valid: true });
+});
+
+Deno.test("[I-12] a daemon drops a torn tail by itself, even if it is the first to use the directory", async () => {
+  using fixture = new StoreFixture();
+  const first = await fixture.restart();
+  for (const name of ["torn", "intact"]) first.grant(name, { session: RESUMABLE });
+  first.kill();
+  zero(fixture, "torn");
+  fixture.boot = "second";
+
+  equal(waitedMs(fixture, await fixture.restart(), "torn"), GRACE_MS);
+  equal(waitedMs(fixture, await fixture.restart(), "intact"), 0);
+});
+
+Deno.test("[I-21] a bad line among the synced ones is damage, also after a power failure", async () => {
+  using fixture = new StoreFixture();
+  await killWithUnsyncedLines(fixture);
+  zero(fixture, "synced");
+  fixture.boot = "second";
+
+  equal(await isDirectoryDamaged(configOf(fixture)), true);
+  await rejects(fixture.restart(), /is damaged/);
+});
+
+Deno.test("[I-21] a bad unsynced line is damage without a reboot", async () => {
+  using fixture = new StoreFixture();
+  fixture.boot = Deno.readTextFileSync("/proc/sys/kernel/random/boot_id").trim();
+  await killWithUnsyncedLines(fixture);
+  zero(fixture, "torn");
+
+  equal(await isDirectoryDamaged(configOf(fixture)), true);
+  await rejects(fixture.restart(), /is damaged/);
+});
+
+Deno.test("[I-21] a bad first line of a boot is damage, although the lines before it are of another boot", async () => {
+  using fixture = new StoreFixture();
+  (await fixture.restart()).close();
+  fixture.boot = "second";
+  (await fixture.restart()).kill();
+  zero(fixture, "second");
+
+  await rejects(fixture.restart(), /is damaged/);
 });
 
 Deno.test("[I-12] after a power failure, nothing is granted until lost locks have run out", async () => {
@@ -408,6 +484,29 @@ Deno.test("[I-23] a compaction copies many sessions in batches, and keeps what c
   deepEqual(locks.filter((lock) => !second.holds(lock)), []);
   deepEqual(released.filter((lock) => second.holds(lock)), []);
   deepEqual([second.resume(changed), second.resume(ended)], [true, false]);
+});
+
+Deno.test("[I-21] a line that a power failure tears just after a compaction is not damage", async () => {
+  using fixture = new StoreFixture();
+  const [journal, owner] = [pathOf(fixture.directory, "journal"), pathOf(fixture.directory, "owner")];
+  const { syncDataSync } = Deno.FsFile.prototype;
+  using _restore = { [Symbol.dispose]: () => Deno.FsFile.prototype.syncDataSync = syncDataSync };
+  let syncedStatus = new Uint8Array();
+  Deno.FsFile.prototype.syncDataSync = function () {
+    if (this.statSync().ino === Deno.statSync(owner).ino) syncedStatus = Deno.readFileSync(owner);
+  };
+  const daemon = await fixture.restart();
+  for (const { ino } = Deno.statSync(journal); Deno.statSync(journal).ino === ino; fixture.pass(10)) {
+    growJournal(daemon);
+  }
+  daemon.grant("torn", { session: RESUMABLE });
+  const status = syncedStatus;
+  daemon.kill();
+  Deno.writeFileSync(owner, status);
+  zero(fixture, "torn");
+  fixture.boot = "second";
+
+  equal(waitedMs(fixture, await fixture.restart(), "torn"), GRACE_MS);
 });
 
 Deno.test("[I-21] a journal that is cut short just after a compaction is damaged", async () => {

@@ -1,8 +1,9 @@
 // What the store adds to the lock table: fencing tokens, lock files and the journal.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { LOCK_TO_END, LOCK_WRITE } from "../../../../ffi/file_calls.ts";
+import { LocalLockFiles } from "../../../../server/store/directory/lock_files/lock_files.ts";
 import { isEntry, type JournalRecord, type SavedRequest } from "../../../../server/store/journal/records.ts";
-import { LIBC } from "../../../support/daemon/store_fixture.ts";
+import { LIBC, StoreFixture } from "../../../support/daemon/store_fixture.ts";
 import { inertPersistence, MemoryHarness } from "../../../support/daemon/store_harness.ts";
 import { StoreClient } from "./store_client.ts";
 
@@ -20,6 +21,32 @@ Deno.test("a grant that fails for lack of a token leaves the lock file to other 
   const result = LIBC.tryLock(descriptor, LOCK_WRITE, 0, LOCK_TO_END);
   LIBC.close(descriptor);
   equal(result, 0);
+});
+
+Deno.test("[I-6] a program that has a lock file during part of a restore revokes only the earlier holders", async () => {
+  using fixture = new StoreFixture();
+  const session = { id: "reader", graceMs: 30_000 };
+  const first = await fixture.restart();
+  const earlier = [first.grant("x", { mode: "PR", session }), first.grant("x", { mode: "PR", session })];
+  first.kill();
+  Deno.writeTextFileSync(fixture.path("x.lck"), "");
+  const program = LIBC.open(fixture.path("x.lck"), "existing");
+  equal(LIBC.tryLock(program, LOCK_WRITE, 0, LOCK_TO_END), 0);
+  const { prototype, prototype: { restore } } = LocalLockFiles;
+  using _restore = { [Symbol.dispose]: () => void (prototype.restore = restore) };
+  // The program finishes between the two locks.
+  prototype.restore = function (name, union) {
+    restore.call(this, name, union);
+    prototype.restore = restore;
+    LIBC.close(program);
+  };
+
+  const second = await fixture.restart();
+  fixture.pass(1);
+
+  deepEqual(earlier.filter((lock) => second.holds(lock)), []);
+  const later = second.grant("x", { session: { id: "writer" } });
+  equal(second.verify(later), later.token);
 });
 
 Deno.test("the journal saves options that are zero or empty", async () => {

@@ -1,0 +1,80 @@
+// What a daemon concludes from its round trips to a real etcd.
+import { deepEqual, equal } from "node:assert/strict";
+import { connect, createServer, type Socket } from "node:net";
+import { pipeline } from "node:stream/promises";
+import { setTimeout as sleep } from "node:timers/promises";
+import { HostMonitor } from "../../../../server/cluster/host_monitor.ts";
+import type { HostSpeed } from "../../../../server/observe/host_condition.ts";
+import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
+import { SILENT_LOG } from "../../../../server/runtime/log.ts";
+import { GrpcCalls } from "../../../../server/store/etcd/grpc_calls.ts";
+import { EtcdCluster, NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
+import { freePorts } from "../../../support/ports.ts";
+
+const ignore = NO_ETCD !== undefined;
+
+/** Resolves to the verdict after four samples. */
+async function speedAt(url: string): Promise<HostSpeed> {
+  const calls = new GrpcCalls({ endpoints: [url], callMs: 2_000 });
+  using monitor = new HostMonitor({
+    calls,
+    isManaged: false,
+    key: "a",
+    clock: SYSTEM_CLOCK,
+    log: SILENT_LOG,
+  });
+  let samples = 0;
+  await monitor.run(() => Promise.resolve(++samples === 4 ? monitor[Symbol.dispose]() : undefined));
+  calls.close();
+  return monitor.speed;
+}
+
+/** Blocks the event loop for `blockMs` at a time, with `idleMs` in between. */
+function keepBusy(blockMs: number, idleMs: number): Disposable {
+  const block = () => {
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, blockMs);
+    timer = setTimeout(block, idleMs);
+  };
+  let timer = setTimeout(block);
+  return { [Symbol.dispose]: () => clearTimeout(timer) };
+}
+
+/** Forwards a port to `url`, and delays the responses. */
+function delayResponses(url: string, delayMs: number): AsyncDisposable & { readonly url: string } {
+  const [port] = freePorts(1);
+  const connections: Promise<unknown>[] = [];
+  const sockets: Socket[] = [];
+  async function* delay(chunks: AsyncIterable<Uint8Array>) {
+    for await (const chunk of chunks) yield await sleep(delayMs, chunk);
+  }
+  const server = createServer((client) => {
+    const member = connect(Number(new URL(url).port), "127.0.0.1");
+    sockets.push(client, member);
+    connections.push(Promise.allSettled([pipeline(client, member), pipeline(member, delay, client)]));
+  }).listen(port, "127.0.0.1");
+  return {
+    url: `http://127.0.0.1:${port}`,
+    async [Symbol.asyncDispose]() {
+      for (const socket of sockets) socket.destroy();
+      await Promise.all(connections);
+      await new Promise((resolve) => server.close(resolve));
+    },
+  };
+}
+
+Deno.test("[P-161] a busy daemon does not call its network slow", { ignore }, async () => {
+  await using cluster = await EtcdCluster.start({ members: 1 });
+  using _busy = keepBusy(300, 0);
+  equal((await speedAt(cluster.urls)).state, "unknown");
+});
+
+Deno.test(
+  "[P-161] a slow network is detected, although the daemon is busy half of the time",
+  { ignore },
+  async () => {
+    await using cluster = await EtcdCluster.start({ members: 1 });
+    await using slow = delayResponses(cluster.urls, 700);
+    using _busy = keepBusy(50, 50);
+    deepEqual(await speedAt(slow.url), { state: "slow", part: "network" });
+  },
+);
