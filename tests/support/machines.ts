@@ -6,7 +6,8 @@
  *
  * @module
  */
-import { equal } from "node:assert/strict";
+import { equal, ok } from "node:assert/strict";
+import { existsSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 import { eventually } from "./eventually.ts";
 import { commandsOf } from "./guides.ts";
@@ -33,9 +34,10 @@ function missingSystemd(): string | undefined {
 
 /**
  * Creates a cgroup for the machine's systemd, and runs the machine until stdin closes, so it stops even if
- * the test crashes. Takes the same arguments as {@link BOOT}.
+ * the test crashes. Takes the same arguments as {@link BOOT}. Errors go to the file `errors`.
  */
 const SUPERVISOR = `cd "$2"
+exec 2>errors
 mkdir groups
 mount -t cgroup2 cgroup2 groups
 group=groups/distrilock-test-$$
@@ -51,13 +53,17 @@ until find $group -depth -type d -exec rmdir {} +; do :; done`;
  * Sets up a machine and execs its init process. $0: state directory; $1: host name; $2: Deno's location; $3:
  * Deno's package cache; $4: init command.
  *
- * The project and Deno are under /opt because services cannot see home directories. The machine cannot change
+ * The project and Deno are under /opt because services cannot see home directories. Whatever the host has at
+ * those paths is removed from the overlay, which leaves the host's files alone. The machine cannot change
  * settings of the shared kernel.
  */
 const BOOT = `set -e
+trap 'touch "$0/failed"' EXIT
 mkdir files work root
 mount -t overlay overlay -o lowerdir=/,upperdir=files,workdir=work root
-mkdir root/opt/project root/opt/packages root/old
+[ ! -L root/opt ] || rm root/opt
+rm -rf root/opt/project root/opt/packages root/opt/deno
+mkdir -p root/opt/project root/opt/packages
 touch root/opt/deno
 mount --bind "${ROOT}" root/opt/project
 mount --bind "$3" root/opt/packages
@@ -87,8 +93,9 @@ for number in 0 1 2; do ln -s fd/$number dev/$number; done
 mv dev/0 dev/stdin
 mv dev/1 dev/stdout
 mv dev/2 dev/stderr
-pivot_root . old
-umount -l old
+mkdir run/old
+pivot_root . run/old
+umount -l run/old
 touch run/booted
 exec env -i container=test PATH=/usr/sbin:/usr/bin:/sbin:/bin $4`;
 
@@ -116,7 +123,7 @@ done
 mkdir -p dist
 cat >dist/distrilock <<'END'
 #!/bin/sh
-[ -e /opt/project ] || exec "${Deno.execPath()}" run --quiet -A "${ROOT}server/main.ts" "$@"
+[ -e /run/booted ] || exec "${Deno.execPath()}" run --quiet -A "${ROOT}server/main.ts" "$@"
 DENO_DIR=/opt/packages exec /opt/deno run --no-prompt --cached-only --quiet -A /opt/project/server/main.ts "$@"
 END
 chmod +x dist/distrilock
@@ -155,7 +162,7 @@ export class Machines implements AsyncDisposable {
       const [program = "", ...through] = this.#spaces.all[index]?.through ?? [];
       const bootArgs = [BOOT, folder, name, Deno.execPath(), packagesDirectory(), first];
       const args = [...through, "sh", "-c", SUPERVISOR, "carry", ...bootArgs];
-      const options = { args, stdin: "piped", stdout: "null", stderr: "null" } as const;
+      const options = { args, stdin: "piped", stdout: "null" } as const;
       this.#supervisors.set(name, new Deno.Command(program, options).spawn());
     }
   }
@@ -171,15 +178,20 @@ export class Machines implements AsyncDisposable {
     for (const host of hosts) await this.must(`scp dist/distrilock root@${host}:/usr/local/bin/`);
   }
 
-  /** Waits until a machine has booted. */
+  /** Waits until a machine has booted. Otherwise rejects with the errors of its boot. */
   async up(name: string): Promise<void> {
     const isUp =
       'test -e /run/booted && { [ "$(cat /proc/1/comm)" = sleep ] || systemctl -q is-active basic.target; }';
-    await eventually(
-      `${name} is up`,
-      async () => (await this.run(`ssh root@${name} '${isUp}'`)).code === 0,
-      START_MS,
-    );
+    const folder = `${this.#directory}/${name}`;
+    try {
+      await eventually(`${name} is up`, async () => {
+        ok(!existsSync(`${folder}/failed`), "the boot script has failed");
+        return (await this.run(`ssh root@${name} '${isUp}'`)).code === 0;
+      }, START_MS);
+    } catch (cause) {
+      const errors = existsSync(`${folder}/errors`) ? Deno.readTextFileSync(`${folder}/errors`) : "";
+      throw new Error(`${name} did not boot:\n${errors}`, { cause });
+    }
   }
 
   /** Runs a script in the administrator's shell, in a copy of this project. */
@@ -222,7 +234,7 @@ export class Machines implements AsyncDisposable {
 }
 
 /** Where the runtime keeps packages (`DENO_DIR`). */
-function packagesDirectory(): string {
+export function packagesDirectory(): string {
   const { stdout } = new Deno.Command(Deno.execPath(), { args: ["info", "--json"] }).outputSync();
   return (JSON.parse(new TextDecoder().decode(stdout)) as { denoDir: string }).denoDir;
 }
