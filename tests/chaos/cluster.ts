@@ -18,7 +18,7 @@ export const CLIENT_HOSTS = ["clients0", "clients1", "clients2"];
 const MAIN = fileURLToPath(new URL("../../server/main.ts", import.meta.url));
 const REDIRECT = fileURLToPath(new URL("./redirect.ts", import.meta.url));
 /** On Linux, even a frozen child dies if this process is killed without a chance to clean up. */
-const KILL_WITH_PARENT = hasTool("setpriv") ? ["setpriv", "--pdeathsig", "KILL"] : [];
+export const KILL_WITH_PARENT = hasTool("setpriv") ? ["setpriv", "--pdeathsig", "KILL"] : [];
 
 /** Where a client reaches one daemon. */
 export interface Ports {

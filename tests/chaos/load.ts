@@ -48,6 +48,26 @@ export function urlsOf(route: readonly Ports[], first: number, isWebSocket = fal
   });
 }
 
+/** Reports `violation` unless every daemon soon lists no holder or waiter below `prefix`. */
+export async function awaitNoLocks(
+  world: RealWorld,
+  route: readonly Ports[],
+  prefix: string,
+  violation: string,
+): Promise<void> {
+  for (const url of urlsOf(route, 0)) {
+    await world.awaitNone(violation, async () => {
+      try {
+        await using client = await connect(url, { prefix, grace: 0 });
+        return await Array.fromAsync(client.list(), (entry) => JSON.stringify(entry));
+      } catch (error) {
+        if (!(error instanceof LockError)) throw error;
+        return [error.message];
+      }
+    });
+  }
+}
+
 export class Load {
   grants = 0;
   /** Locks that were lost, other than by the workload's own breaks, kicks and time limits. */
@@ -106,17 +126,12 @@ export class Load {
         () => this.#applications.flatMap(({ tasks }) => [...tasks].map((task) => task.join(": "))),
       );
     }
-    for (const url of urlsOf(this.options.routes[0]!, 0)) {
-      await this.world.awaitNone("[I-19] Left after all clients have closed", async () => {
-        try {
-          await using client = await connect(url, { prefix: PREFIX, grace: 0 });
-          return await Array.fromAsync(client.list(), (entry) => JSON.stringify(entry));
-        } catch (error) {
-          if (!(error instanceof LockError)) throw error;
-          return [error.message];
-        }
-      });
-    }
+    await awaitNoLocks(
+      this.world,
+      this.options.routes[0]!,
+      PREFIX,
+      "[I-19] Left after all clients have closed",
+    );
   }
 
   /** Compares the history with what the applications saw, and returns how many entries it has. */

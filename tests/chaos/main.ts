@@ -12,6 +12,7 @@ import { Random } from "../support/model/environment.ts";
 import { hasTool } from "../support/tools.ts";
 import { type Feature, FEATURES } from "../support/model/workload.ts";
 import { BackgroundLocks } from "./background.ts";
+import { CLIENT_NAMES, ClientLoad, missingToolOf } from "./clients/client_load.ts";
 import { Cluster, DAEMON_COUNTS, type Store } from "./cluster.ts";
 import { chooseFault, type Fault } from "./faults.ts";
 import { Load, type Namespace } from "./load.ts";
@@ -19,7 +20,8 @@ import { LOOPBACK } from "./network.ts";
 import { RealWorld } from "./world.ts";
 
 const STORES = Object.keys(DAEMON_COUNTS);
-const USAGE = `Usage: deno task chaos [--store ${STORES.join("|")}] [--duration 1m] [--locks N] [--seed N]`;
+const USAGE = `Usage: deno task chaos [--store ${STORES.join("|")}] [--duration 1m] [--locks N] [--seed N]
+                       [--clients all|${CLIENT_NAMES.join(",")}]`;
 /** Mostly the default. The short ones end during long partitions and freezes, with the client connected. */
 const GRACES_MS = [30_000, 30_000, 10_000, 3_000, 0];
 /** The longest faults outlast the cluster's validity period of 10 s, and the short grace periods. */
@@ -28,7 +30,16 @@ const PROGRESS_MS = 10_000;
 /** A run with fewer grants has tested too little to pass. */
 const GRANTS_PER_SECOND_MIN = 5;
 
-function readOptions(): { store: Store; durationMs: number; locks: number; seed: number } {
+interface Options {
+  readonly store: Store;
+  readonly durationMs: number;
+  readonly locks: number;
+  readonly seed: number;
+  /** The clients that run in addition to the in-process workload. */
+  readonly clients: readonly string[];
+}
+
+function readOptions(): Options {
   const string = { type: "string" } as const;
   try {
     const options = {
@@ -36,6 +47,7 @@ function readOptions(): { store: Store; durationMs: number; locks: number; seed:
       duration: string,
       locks: string,
       seed: string,
+      clients: string,
       help: { type: "boolean" },
     } as const;
     const { values } = parseArgs({ args: Deno.args, options });
@@ -50,11 +62,34 @@ function readOptions(): { store: Store; durationMs: number; locks: number; seed:
     if (typeof ms !== "number" || !(ms > 0)) throw new Error(`Invalid --duration "${duration}".`);
     if (!/^\d{1,7}$/.test(locks)) throw new Error(`Invalid --locks "${locks}".`);
     if (!/^\d{1,10}$/.test(seed)) throw new Error(`Invalid --seed "${seed}".`);
-    return { store: store as Store, durationMs: ms, locks: Number(locks), seed: Number(seed) };
+    const clients = chooseClients(values.clients);
+    return { store: store as Store, durationMs: ms, locks: Number(locks), seed: Number(seed), clients };
   } catch (error) {
     console.error(`${(error as Error).message}\n${USAGE}`);
     Deno.exit(64);
   }
+}
+
+/** Resolves `--clients`. Exits if a client that it names cannot run. */
+function chooseClients(option: string | undefined): string[] {
+  if (option === undefined) return [];
+  const names = option === "all" ? CLIENT_NAMES : option.split(",");
+  if (!names.every((name) => CLIENT_NAMES.includes(name))) throw new Error(`Invalid --clients "${option}".`);
+  const clients = [];
+  for (const name of new Set(names)) {
+    const missingTool = missingToolOf(name);
+    if (missingTool === undefined) {
+      clients.push(name);
+    } else if (option === "all") {
+      console.log(`Leaving out the ${name} client: ${missingTool} is not on the PATH.`);
+    } else {
+      console.error(
+        `Cannot run --clients ${name}: ${missingTool} is not on the PATH. Install it, or pass --clients all to use the clients that can run.`,
+      );
+      Deno.exit(69);
+    }
+  }
+  return clients;
 }
 
 /** Different subsets of the features reach different states, as in the simulator. */
@@ -79,15 +114,17 @@ class Run {
   readonly #world;
   readonly #cluster;
   readonly #background;
+  readonly #clients;
   #load: Load | undefined;
   #history = "";
   #faults = 0;
 
-  constructor(options: ReturnType<typeof readOptions>) {
+  constructor(options: Options) {
     this.#options = options;
     this.#world = new RealWorld(options.seed, (line) => this.#history += line);
     this.#cluster = new Cluster(this.#world, options.store, this.#directory);
     this.#background = new BackgroundLocks(this.#world, this.#cluster.routes, options.locks);
+    this.#clients = new ClientLoad(this.#world, this.#cluster.routes, options.clients);
   }
 
   /** Runs until the end, the first violation or a signal, and returns the exit status. */
@@ -114,26 +151,39 @@ class Run {
     // What clients observe while the cluster is being killed is of no interest.
     const violations = [...new Set(world.violations)];
     const counts = this.#counts();
+    const shortfalls = this.#shortfalls();
+    await this.#clients[Symbol.asyncDispose]();
     await this.#cluster.kill();
     for (const violation of violations.slice(0, 10)) console.log(`VIOLATION: ${violation}`);
-    const grantsMin = Math.ceil(GRANTS_PER_SECOND_MIN * this.#options.durationMs / 1_000);
-    const isVacuous = (this.#load?.grants ?? 0) < grantsMin || this.#faults === 0;
     let [verdict, status] = ["ok", 0];
     if (violations.length > 0) [verdict, status] = ["FAILED", 1];
     else if (isInterrupted) [verdict, status] = ["interrupted", 130];
-    else if (isVacuous) [verdict, status] = [`FAILED: a run needs a fault and ${grantsMin} grants`, 1];
+    else if (shortfalls.length > 0) [verdict, status] = [`FAILED: a run needs ${shortfalls.join(", ")}`, 1];
     if (status === 1) console.log(`The history, the logs and the data are in ${this.#directory}`);
     else Deno.removeSync(this.#directory, { recursive: true });
     if (this.#load?.lost) {
       console.log("A lost lock is no violation: its holder was notified before it passed on.");
     }
+    for (const line of this.#clients.summary()) console.log(line);
     console.log(`${verdict} | ${counts} | ${violations.length} violations`);
     return status;
   }
 
+  /** Describes what the run lacks to have tested enough. */
+  #shortfalls(): string[] {
+    const { durationMs } = this.#options;
+    const grantsMin = Math.ceil(GRANTS_PER_SECOND_MIN * durationMs / 1_000);
+    const shortfalls = [];
+    if (this.#faults === 0) shortfalls.push("a fault");
+    if ((this.#load?.grants ?? 0) < grantsMin) shortfalls.push(`${grantsMin} grants`);
+    return [...shortfalls, ...this.#clients.shortfalls(durationMs)];
+  }
+
   async #run(): Promise<void> {
-    const { store, durationMs, locks, seed } = this.#options;
+    const { store, durationMs, locks, seed, clients } = this.#options;
     const [world, cluster] = [this.#world, this.#cluster];
+    if (clients.length > 0) this.#say(`Preparing the clients: ${clients.join(", ")}`);
+    await this.#clients.build();
     this.#say(
       `Starting ${cluster.nodes.map(({ name }) => name).join(", ")} (--store ${store} --seed ${seed})`,
     );
@@ -144,9 +194,10 @@ class Run {
     const namespaces = chooseNamespaces(world.random);
     const { routes } = cluster;
     this.#load = new Load(world, { store, routes, severity: "severe", namespaces, gracesMs: GRACES_MS });
+    this.#clients.start();
     await this.#injectFaults(world.nowMs + durationMs);
     this.#say("The faults are over. Checking that every request ends and no lock has leaked");
-    await Promise.all([this.#load.finish(), this.#background.finish()]);
+    await Promise.all([this.#load.finish(), this.#background.finish(), this.#clients.finish()]);
     this.#say(`Compared ${await this.#load.checkHistory()} history entries with what the clients saw`);
   }
 
@@ -175,6 +226,7 @@ class Run {
     this.#faults++;
     this.#say(`Fault: ${prefix}${fault.name} for ${(ms / 1_000).toFixed(1)} s${roles}`);
     this.#load?.expectFault(this.#world.nowMs + ms);
+    this.#clients.expectFault(this.#world.nowMs + ms);
     await fault.inject(ms);
     this.#world.log(`End of fault: ${fault.name}`);
   }

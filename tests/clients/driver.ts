@@ -58,6 +58,7 @@ export interface Message {
   readonly token: number;
   readonly key: string;
   readonly ran: boolean;
+  readonly held: boolean;
 }
 
 /** Longer than the clients' own timeouts, so that reaching it means a hang. */
@@ -163,6 +164,11 @@ export class Driver implements AsyncDisposable {
 
   get pid(): number {
     return this.#child.pid!;
+  }
+
+  /** Resolves when the driver has exited. The code is null if a signal has ended it. */
+  get exitCode(): Promise<number | null> {
+    return this.#exitCode;
   }
 
   signal(signal: Deno.Signal): void {

@@ -67,6 +67,9 @@ public final class JavaDriver {
         held.put(request.number("id"), lease);
         return Map.of("token", lease.token(), "key", lease.id().key());
       }
+      case "check" -> {
+        return Map.of("held", ((HeldLock) held.get(target)).isHeld());
+      }
       case "block" -> {
         return block(request);
       }

@@ -70,6 +70,9 @@ class Driver:
         if not await self.held[target].release():
             return {"error": "lost"}
 
+    async def check(self, id, target):
+        return {"held": self.held[target].held}
+
     async def cancel(self, id, target):
         self.tasks[target].cancel()
 

@@ -57,6 +57,7 @@ const OPERATIONS: Record<string, (request: Request, signal: AbortSignal) => Prom
     return { token: lock.token };
   },
   release: ({ target }) => held.get(target)!.release(),
+  check: ({ target }) => Promise.resolve({ held: (held.get(target) as Lock).held }),
   cancel: ({ target }) => pending.get(target)?.abort(),
   async increment({ name, url }) {
     await client.request(name, async ({ token }) => {

@@ -1,6 +1,7 @@
 // A short run of `deno task chaos` on each store, and the command's own failure modes.
 import { equal, match } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
+import { CLIENT_NAMES, missingToolOf } from "../../chaos/clients/client_load.ts";
 import { temporaryDirectory } from "../../support/daemon/daemon.ts";
 import { NO_ETCD } from "../../support/etcd/etcd_cluster.ts";
 import { eventually } from "../../support/eventually.ts";
@@ -24,6 +25,30 @@ for (const store of ["etcd", "local", "directory"]) {
     },
   });
 }
+
+Deno.test({
+  name: "[I-1] [I-2] [I-4] [I-12] [I-13] [P-101] all five clients exclude each other under random faults",
+  ignore: CLIENT_NAMES.some((name) => missingToolOf(name) !== undefined),
+  async fn() {
+    const run = await runTool(Deno.execPath(), [
+      ...CHAOS,
+      "--store=directory",
+      "--duration=20s",
+      "--clients=all",
+    ]);
+    equal(run?.code, 0, run?.text);
+    for (const name of CLIENT_NAMES) match(run.text, new RegExp(`^${name}: [1-9]\\d* grants`, "m"));
+  },
+});
+
+Deno.test("chaos refuses a client whose toolchain is missing, unless it is one of all", async () => {
+  const withoutTools = ["PATH=/nonexistent", Deno.execPath(), ...CHAOS];
+  const named = await runTool("env", [...withoutTools, "--clients=cli,go"]);
+  equal(named?.code, 69);
+  match(named.text, /Cannot run --clients go: a supported Go toolchain is not on the PATH/);
+  const all = await runTool("env", [...withoutTools, "--clients=all"]);
+  match(all!.text, /Leaving out the go client/);
+});
 
 Deno.test("chaos explains that it needs etcd", async () => {
   const run = await runTool("env", ["PATH=/nonexistent", Deno.execPath(), ...CHAOS]);

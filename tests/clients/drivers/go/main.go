@@ -36,6 +36,7 @@ type response struct {
 	Token   int64  `json:"token,omitempty"`
 	Key     string `json:"key,omitempty"`
 	Ran     *bool  `json:"ran,omitempty"`
+	Held    *bool  `json:"held,omitempty"`
 }
 
 type driver struct {
@@ -87,6 +88,9 @@ func (d *driver) execute(ctx context.Context, req request) (response, error) {
 		return d.acquire(ctx, req)
 	case "release":
 		return response{}, target.(interface{ Release(context.Context) error }).Release(ctx)
+	case "check":
+		held := target.(*distrilock.Lock).Err() == nil
+		return response{Held: &held}, nil
 	case "increment":
 		return response{}, d.client.Do(ctx, req.Name, req.increment)
 	case "block":
