@@ -198,7 +198,12 @@ export class Member {
     const { status, log } = this.#dependencies;
     let sawLeaderMs = performance.now();
     let limitMs = NEVER_LED_MS_MAX;
-    while (!await within(process.exited, STALL_POLL_MS)) {
+    // Racing each poll against `process.exited` would leak memory, because a promise keeps its handlers
+    // until it settles, and etcd runs for months.
+    const exit = new AbortController();
+    const onExit = () => exit.abort();
+    process.exited.then(onExit, onExit);
+    while (await sleep(STALL_POLL_MS, true, { signal: exit.signal }).catch(() => false)) {
       const health = await status();
       // A member that does not respond is starting or is short of resources. A restart would not help it.
       if (health?.hasLeader !== false) sawLeaderMs = performance.now();
