@@ -1149,6 +1149,8 @@ class Share implements ShareableLock {
  * `docs/internals/invariants.md`) and 1 s for the network.
  */
 export const RESPONSE_MS = 2_000;
+/** Long enough for the event loop to read the responses that have already arrived. */
+const READ_MS = 100;
 
 /**
  * Limits waits to {@link RESPONSE_MS}. Concurrent waits share one timer, because a timer for each release
@@ -1168,7 +1170,7 @@ class BriefWaits {
   wait(promise: Promise<void>): Promise<boolean> {
     return new Promise((resolve, reject) => {
       this.#deadlines.set(resolve, this.#session.clock.now() + RESPONSE_MS);
-      if (this.#deadlines.size === 1) this.#expire();
+      if (this.#deadlines.size === 1) this.#arm();
       promise.then(() => {
         this.#remove(resolve);
         resolve(true);
@@ -1184,18 +1186,27 @@ class BriefWaits {
     if (this.#deadlines.size === 0) this.#disarm();
   }
 
-  /** Ends the waits that are overdue, and sets the timer for the next. */
-  #expire(): void {
+  /**
+   * Sets the timer for the first wait, in two steps. After the event loop was blocked, an overdue timer can
+   * run before the response is read. A block would then return its result although its lock was broken.
+   */
+  #arm(): void {
     const { clock } = this.#session;
+    const [deadlineMs] = this.#deadlines.values();
+    if (deadlineMs === undefined) return;
+    this.#disarm = clock.after(Math.max(0, deadlineMs - READ_MS - clock.now()), () => {
+      const untilMs = clock.now() + READ_MS;
+      this.#disarm = clock.after(READ_MS, () => this.#expire(untilMs));
+    });
+  }
+
+  #expire(untilMs: number): void {
     for (const [resolve, deadlineMs] of this.#deadlines) {
-      const leftMs = deadlineMs - clock.now();
-      if (leftMs > 0) {
-        this.#disarm = clock.after(leftMs, () => this.#expire());
-        return;
-      }
+      if (deadlineMs > untilMs) break;
       this.#deadlines.delete(resolve);
       resolve(false);
     }
+    this.#arm();
   }
 }
 

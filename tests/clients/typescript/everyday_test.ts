@@ -133,6 +133,27 @@ Deno.test("a release in the background does not keep a process with unref alive"
   equal(await within("the process exits", runScript(directory.path, text, {}), 10_000), "result");
 });
 
+Deno.test("a block reports a break even if another task blocks the event loop during its release", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await startDaemonProcess();
+  const [program, ...args] = commandArgv(["break", "a", "--reason", "test", "--yes", "--server", daemon.url]);
+  const text = `const client = await connect("${daemon.url}", { unref: true });
+    async function blockEventLoop() {
+      // The release is sent in a microtask.
+      for (let count = 0; count < 100; count++) await undefined;
+      Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 2_500);
+    }
+    const result = client.request("a", async () => {
+      // After a timer callback, Deno runs the overdue timers before it reads from sockets.
+      await new Promise((resolve) => setTimeout(resolve));
+      new Deno.Command(${JSON.stringify(program)}, { args: ${JSON.stringify(args)} }).outputSync();
+      void blockEventLoop();
+      return "result";
+    });
+    console.log(await result.catch(({ reason }) => reason));`;
+  equal(await runScript(directory.path, text, {}), "broken");
+});
+
 Deno.test("a nested distrilock lock fails at once, or shares the lock with --reentrant", async () => {
   await using daemon = await startDaemon();
   const nest = (outer: string[], inner: string[]) =>
