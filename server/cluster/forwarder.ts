@@ -49,8 +49,8 @@ import {
 } from "./wire.ts";
 
 const LINK_ID_BYTES = 12;
-/** How long the link may take to connect. */
-const CONNECT_TIMEOUT_MS = 2_000;
+/** How long a connection to the active daemon may take. */
+export const CONNECT_TIMEOUT_MS = 2_000;
 /** After this much silence, new clients are no longer forwarded. */
 const SILENT_MS = 1_500;
 /** A tunnel has the client's socket and one to the active daemon. */

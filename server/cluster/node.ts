@@ -60,7 +60,7 @@ import {
 } from "../store/election.ts";
 import { JournalError } from "../store/journal/format.ts";
 import { Store } from "../store/store.ts";
-import { Forwarder, isLocalRequest, TUNNEL_DESCRIPTORS } from "./forwarder.ts";
+import { CONNECT_TIMEOUT_MS, Forwarder, isLocalRequest, TUNNEL_DESCRIPTORS } from "./forwarder.ts";
 import type { HostMonitor } from "./host_monitor.ts";
 import { Proxies } from "./proxy.ts";
 import { Standbys } from "./standbys.ts";
@@ -313,7 +313,9 @@ export class ClusterNode {
     await this.#until(() => this.canServe || this.#isStopping, WAIT_SLACK_MS);
     const forwarder = this.#forwarder;
     if (!forwarder?.status?.isServing || this.#isStopping || this.#missingProtection) return { client };
-    const timeoutMs = Math.max(endMs - clock.now(), POLL_MS);
+    // Only the server can end an HTTP request's wait on time [I-17]. A native client has its own timer, and
+    // needs a tunnel more: if the active host's network is slow, it could otherwise not resume at any standby.
+    const timeoutMs = kind === "tcp" ? CONNECT_TIMEOUT_MS : Math.max(endMs - clock.now(), POLL_MS);
     const upstream = await forwarder.connect(kind, client.remoteAddr.hostname, timeoutMs);
     return upstream ? { client, forwarder, upstream } : { client };
   }

@@ -101,15 +101,17 @@ export class HostCondition {
 /**
  * Decides when a slow host gives up its roles. Another host's verdict arrives late, and hosts that slow down
  * or recover together finish their samples at different times. For a moment, one is then slow and another
- * fast.
+ * fast. So the slow host confirms the difference with a sample that it begins after seeing it. It takes only
+ * one, because its samples last for seconds, and leaders cannot renew meanwhile.
  */
 export class Relief {
-  #count = 0;
+  #wasAnotherFaster = false;
 
   /** Called after each sample. Returns whether another host has been faster for long enough. */
   add(isAnotherFaster: boolean): boolean {
-    this.#count = isAnotherFaster ? this.#count + 1 : 0;
-    return this.#count >= AGREEING_SAMPLES;
+    const isConfirmed = isAnotherFaster && this.#wasAnotherFaster;
+    this.#wasAnotherFaster = isAnotherFaster;
+    return isConfirmed;
   }
 }
 

@@ -13,6 +13,7 @@ export class Relay implements Disposable {
   /** The number of upcoming connections to blackhole. */
   #muted = 0;
   #dropTrigger: string | undefined;
+  #connectDelayMs = 0;
 
   private constructor(server: Server) {
     this.#server = server;
@@ -53,6 +54,11 @@ export class Relay implements Disposable {
     const sockets = [...this.#sockets].filter((socket) => !this.#serverSockets.has(socket));
     for (const socket of sockets) socket.cork();
     return () => sockets.forEach((socket) => socket.uncork());
+  }
+
+  /** Holds back the first responses on new connections, which makes a TLS handshake slow. */
+  delayConnections(ms: number): void {
+    this.#connectDelayMs = ms;
   }
 
   /** Silently stops forwarding on existing connections, in both directions. */
@@ -108,6 +114,11 @@ export class Relay implements Disposable {
   #join(near: Socket, far: Socket): void {
     near.setNoDelay(true);
     this.#serverSockets.add(far);
+    if (this.#connectDelayMs > 0) {
+      near.cork();
+      const timer = setTimeout(() => near.uncork(), this.#connectDelayMs);
+      near.on("close", () => clearTimeout(timer));
+    }
     const word = this.#dropTrigger;
     if (word) near.on("data", (bytes) => bytes.includes(word) && far.unpipe(near));
     for (const [one, other] of [[near, far], [far, near]] as const) {

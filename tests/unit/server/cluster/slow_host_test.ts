@@ -1,4 +1,4 @@
-// What daemons do about the speed of their hosts. `three_hosts_test.ts` measures real slow hosts.
+// What daemons do about the speed of their hosts. `deno task failures` measures real slow hosts.
 import { deepEqual, equal } from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "../../../../client/mod.ts";
@@ -73,14 +73,14 @@ class ManualMonitor extends FakeMonitor {
   }
 }
 
-Deno.test("[P-161] no role moves if hosts slow down or recover within two samples of each other", async () => {
+Deno.test("[P-161] no role moves if hosts slow down or recover within one sample of each other", async () => {
   await using cluster = new TestCluster();
   const monitor = new ManualMonitor(SLOW);
   const active = await cluster.start({ monitor });
   await cluster.start({ monitor: new FakeMonitor(FAST) });
   await sleep(REACTION_MS);
 
-  for (const speed of [SLOW, SLOW, FAST, SLOW, SLOW]) {
+  for (const speed of [SLOW, FAST, SLOW, FAST, SLOW]) {
     monitor.speed = speed;
     await monitor.sample();
   }

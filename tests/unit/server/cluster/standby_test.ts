@@ -187,6 +187,20 @@ Deno.test(
   },
 );
 
+Deno.test("[I-6] a standby forwards a client although the active host's network is slow", {
+  ignore: !hasOpenssl(),
+}, async () => {
+  await using cluster = new TestCluster();
+  const { ca, cert, key } = makeCertificates(cluster.use(temporaryDirectory()).path, "test");
+  const { relay, standby } = await cluster.startWithRelay({ flags: ["--tls-cert", cert, "--tls-key", key] });
+  // A connection with TLS takes two round trips.
+  relay.delayConnections(2 * 600);
+
+  const url = `distrilocks://localhost:${standby.tcpPort}`;
+  await using client = await connect(url, { ca: Deno.readTextFileSync(ca) });
+  await client.acquire("a", { wait: 3_000 });
+});
+
 Deno.test("[I-18] a draining standby does not take over", async () => {
   await using cluster = new TestCluster();
   const active = await cluster.start();
