@@ -187,15 +187,22 @@ export class Terms {
     const keys = this.#keys;
     const list = async (from: number, to: number, limit: number) =>
       (await this.#calls.list({ key: keys.chunk(from), end: keys.chunk(to), revision, limit })).entries;
-    for (let position = first; position < end;) {
+    const readPage = async (position: number) => {
       const pageEnd = Math.min(position + PAGE_WEIGHT, end);
       const page = await list(position, pageEnd, PAGE_WEIGHT / KEY_WEIGHT);
-      yield page;
-      position = pageEnd;
-      if (page.length > 0 || position === end) continue;
+      if (page.length > 0 || pageEnd === end) return { page, next: pageEnd };
       // Only a damaged journal has gaps, and they can be of any length.
-      const [afterGap] = await list(position, end, 1);
-      position = afterGap ? keys.positionOf(afterGap.key) : end;
+      const [afterGap] = await list(pageEnd, end, 1);
+      return { page, next: afterGap ? keys.positionOf(afterGap.key) : end };
+    };
+    let reading = first < end ? readPage(first) : undefined;
+    while (reading) {
+      const { page, next } = await reading;
+      // etcd prepares the next page while the caller replays this one, which shortens a large takeover.
+      reading = next < end ? readPage(next) : undefined;
+      // If the caller stops early, nothing awaits that page.
+      reading?.catch(() => {});
+      yield page;
     }
   }
 }
