@@ -8,7 +8,7 @@
 /** A higher factor would let the next real failure outlast the clients' default grace period. */
 const FACTOR_MAX = 8;
 /** How long another daemon must have served before the cycle counts as ended. */
-const STABLE_MS = 10_000;
+export const STABLE_MS = 10_000;
 
 /**
  * Multiplies one daemon's takeover delay. Only a daemon that was deposed while it was running knows that the

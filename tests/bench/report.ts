@@ -53,19 +53,29 @@ export function comparisonTable(rows: readonly Row[], baseline: string): string 
 }
 
 /** Replaces one section's table on the benchmark page, and records where it was measured. */
-export async function saveSection(name: string, table: string): Promise<void> {
+export function saveSection(name: string, table: string): Promise<void> {
+  return replaceSection(PAGE, `bench ${name}`, `${table}\n\n${describeRun()}`);
+}
+
+/** Returns a sentence with the commit, the date and the machine. */
+export function describeRun(): string {
   const isDirty = run("git", "status", "--porcelain", "--", "client", "ffi", "server") !== "";
-  const caption = [
+  const facts = [
     `Commit ${run("git", "rev-parse", "--short", "HEAD")}${isDirty ? " with local changes" : ""}`,
     new Date().toISOString().slice(0, 10),
     `${cpus().length} × ${cpus()[0]?.model}`,
     `Node ${run("node", "--version").slice(1)}`,
     `Deno ${Deno.version.deno}`,
-  ].join(", ");
-  const page = await Deno.readTextFile(PAGE);
-  const section = new RegExp(`(?<=<!-- bench ${name} -->)[^]*?(?=<!-- end -->)`);
-  if (!section.test(page)) throw new Error(`${PAGE} has no marker for the section "${name}".`);
-  await save(PAGE, page.replace(section, `\n\n${table}\n\n${caption}.\n\n`));
+  ];
+  return `${facts.join(", ")}.`;
+}
+
+/** Replaces what a page has between the comments `marker` and `end`. */
+export async function replaceSection(path: string, marker: string, text: string): Promise<void> {
+  const page = await Deno.readTextFile(path);
+  const section = new RegExp(`(?<=<!-- ${marker} -->)[^]*?(?=<!-- end -->)`);
+  if (!section.test(page)) throw new Error(`${path} has no marker "${marker}".`);
+  await save(path, page.replace(section, `\n\n${text}\n\n`));
 }
 
 const [LABEL_WIDTH, PANEL_WIDTH, BAR_WIDTH, PANEL_HEIGHT, ROW_HEIGHT] = [156, 250, 180, 191, 21];

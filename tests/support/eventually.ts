@@ -17,6 +17,7 @@ export async function eventually<T>(
   what: string,
   probe: () => T | Promise<T>,
   limitMs: number = DEFAULT_TIMEOUT_MS,
+  intervalMs: number = POLL_INTERVAL_MS,
 ): Promise<Exclude<T, false | null | undefined>> {
   for (const endMs = performance.now() + limitMs;;) {
     const value = await probe();
@@ -26,7 +27,7 @@ export async function eventually<T>(
     if (performance.now() > endMs) {
       throw new AssertionError({ message: `Timed out after ${limitMs} ms waiting for: ${what}` });
     }
-    await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
+    await new Promise((resolve) => setTimeout(resolve, intervalMs));
   }
 }
 

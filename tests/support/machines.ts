@@ -137,8 +137,8 @@ export function holdCommand(name: string): string {
 
 /** A set of machines and a shell to administer them. */
 export class Machines implements AsyncDisposable {
+  readonly spaces: NetNamespaces;
   readonly #directory: string;
-  readonly #spaces: NetNamespaces;
   readonly #names: readonly string[];
   /** Supervisor processes by machine name. */
   readonly #supervisors = new Map<string, Deno.ChildProcess>();
@@ -147,8 +147,8 @@ export class Machines implements AsyncDisposable {
   constructor(directory: string, services: readonly string[], others: readonly string[] = []) {
     this.#directory = directory;
     const names = this.#names = [...services, ...others];
-    this.#spaces = new NetNamespaces(names.length);
-    const hosts = names.map((name, index) => `${this.#spaces.all[index]?.host} ${name}\n`);
+    this.spaces = new NetNamespaces(names.length);
+    const hosts = names.map((name, index) => `${this.spaces.all[index]?.host} ${name}\n`);
     Deno.writeTextFileSync(`${directory}/hosts`, `127.0.0.1 localhost\n${hosts.join("")}`);
     for (const folder of ["tools", "project"]) Deno.mkdirSync(`${directory}/${folder}`);
     for (const [name, text] of Object.entries(TOOLS)) {
@@ -159,7 +159,7 @@ export class Machines implements AsyncDisposable {
       const folder = `${directory}/${name}`;
       Deno.mkdirSync(folder);
       const first = services.includes(name) ? `${SYSTEMD} --unit=basic.target` : "sleep infinity";
-      const [program = "", ...through] = this.#spaces.all[index]?.through ?? [];
+      const [program = "", ...through] = this.spaces.all[index]?.through ?? [];
       const bootArgs = [BOOT, folder, name, Deno.execPath(), packagesDirectory(), first];
       const args = [...through, "sh", "-c", SUPERVISOR, "carry", ...bootArgs];
       const options = { args, stdin: "piped", stdout: "null" } as const;
@@ -168,7 +168,7 @@ export class Machines implements AsyncDisposable {
   }
 
   network(name: string): NetNamespace {
-    return this.#spaces.all[this.#names.indexOf(name)]!;
+    return this.spaces.all[this.#names.indexOf(name)]!;
   }
 
   /** Waits for all machines, and puts the binary on the PATH of the administrator and of `hosts`. */
@@ -229,7 +229,7 @@ export class Machines implements AsyncDisposable {
 
   async [Symbol.asyncDispose](): Promise<void> {
     await Promise.all([...this.#supervisors.keys()].map((name) => this.crash(name)));
-    this.#spaces[Symbol.dispose]();
+    this.spaces[Symbol.dispose]();
   }
 }
 

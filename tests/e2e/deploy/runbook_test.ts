@@ -2,7 +2,7 @@
 import { equal, match } from "node:assert/strict";
 import { once } from "node:events";
 import { connect } from "../../../client/mod.ts";
-import { ClusterLab } from "../../support/etcd/cluster_lab.ts";
+import { ClusterLab, originOf } from "../../support/etcd/cluster_lab.ts";
 import { NO_ETCD } from "../../support/etcd/etcd_cluster.ts";
 import { NO_ETCDCTL } from "../../support/etcd/etcd_operator.ts";
 import { eventually, within } from "../../support/eventually.ts";
@@ -42,7 +42,7 @@ Deno.test({
     await test.step("[P-163] a member with damaged data rejoins, and its server is not ready until then", async () => {
       await host.run(`for file in $(find /var/lib/distrilock/etcd -name '*.wal'); do echo damaged >$file; done
         pkill -KILL -x etcd`);
-      const readiness = () => lab.request("GET /readyz", { base: `https://${host.space.host}:13124` });
+      const readiness = () => lab.request(originOf(host), "GET /readyz");
       await eventually("the server is not ready", async () => /\[-\]member/.test((await readiness()).text));
       await run(runbookBlock("An etcd member is down"));
       await lab.untilHealthy();

@@ -7,11 +7,12 @@
 #   NFS_SRV            the exported directory itself
 # and these commands:
 #   on-a CMD, on-b CMD               run CMD with the network and the host name of that host
-#   nfs-cut a|b, nfs-heal a|b        take the link of a host down, or up
 #   nfs-server start|stop            control the server; its grace period equals its lease time
 #   nfs-mount a|b [OPTIONS [NAME]]   remount the export with these options and this host name
 # Settings: GUEST_NFS_LEASE=10 (seconds; the Linux minimum)  GUEST_DELAY= (one-way netem delay, e.g. 500us)  GUEST_V3= (1: NFSv3 too)
-#   GUEST_TIMEOUT=300 (seconds)  GUEST_LOG=FILE (kernel log)
+#   GUEST_TIMEOUT=300 (seconds)  GUEST_LOG=FILE (kernel log)  GUEST_MEMORY=1536M  GUEST_DISK=400M
+#   GUEST_TAPS="DEVICE=ADDRESS …"    connect the server, host A and host B to three TAP devices on one /24 network, instead of
+#                                    to each other. GUEST_DELAY then does not apply.
 # Debian packages: user-mode-linux nfs-kernel-server iproute2 e2fsprogs faketime; gcc as well where the processor has AMX.
 set -u
 self=$(readlink -f "$0")
@@ -19,7 +20,8 @@ here=$(dirname "$self")
 
 if [ "${1-}" != --first ] && [ "${1-}" != --second ]; then # ---- this machine
   work=$(mktemp -d /tmp/nfs-guest.XXXXXX)
-  trap 'rm -rf "$work"' EXIT
+  # The guest has a session of its own, so it would outlive a signal to this script.
+  trap '[ ! -s "$work/pid" ] || kill -KILL -- "-$(<"$work/pid")" 2>/dev/null; rm -rf "$work"' EXIT
   mkdir "$work/io" "$work/uml"
   export -p >"$work/env"
   { printf 'cd %q\nset --' "$PWD"; printf ' %q' "$@"; echo; } >"$work/command"
@@ -30,17 +32,20 @@ if [ "${1-}" != --first ] && [ "${1-}" != --second ]; then # ---- this machine
     gcc -O2 -shared -fPIC -o "$work/xstate.so" "$here/xstate.c" || exit 125
     preload=LD_PRELOAD=$work/xstate.so
   fi
+  devices=()
+  for tap in ${GUEST_TAPS-}; do devices+=("eth${#devices[@]}=tuntap,${tap%=*}"); done
   log=${GUEST_LOG:-$work/kernel.log}
   # The guest runs in its own session, so its nice value must be set on its autogroup (sched(7)).
   start='echo $$ >"$0"; nice 2>/dev/null >/proc/self/autogroup; exec env "$@"'
   # The pipe keeps the guest from making our caller's descriptors non-blocking.
   (
     timeout -k 5 "${GUEST_TIMEOUT:-300}" setsid sh -c "$start" "$work/pid" $preload /usr/bin/linux.uml \
-      rootfstype=hostfs rootflags=/ ro mem=1536M uml_dir="$work/uml/" init="$work/init" \
+      rootfstype=hostfs rootflags=/ ro mem="${GUEST_MEMORY:-1536M}" uml_dir="$work/uml/" init="$work/init" "${devices[@]}" \
       con=null con0=null,fd:2 ssl=null ssl0=null,fd:1 quiet panic=-1 </dev/null 2>"$log"
     status=$?
     # Rarely the kernel leaves a process of its group behind, which would keep the pipe open for ever.
-    kill -KILL -- "-$(<"$work/pid")" 2>/dev/null
+    [ ! -s "$work/pid" ] || kill -KILL -- "-$(<"$work/pid")" 2>/dev/null
+    rm -f "$work/pid"
     exit $status
   ) | cat
   status=${PIPESTATUS[0]}
@@ -110,36 +115,40 @@ export PATH=/guest/bin:$PATH:/usr/sbin:/sbin TMPDIR=/tmp
 : "${GUEST_NFS_LEASE:=10}" "${GUEST_DELAY:=}" "${GUEST_V3:=}"
 export GUEST_NFS_LEASE GUEST_V3
 [ -z "$GUEST_V3" ] || load nfsv3 || die nfsv3
-echo 1 >/proc/sys/net/ipv4/ip_forward
-ip -b - <<X || die links
-netns add a
-netns add b
-link add va type veth peer name eth0 netns a
-link add vb type veth peer name eth0 netns b
-addr add 10.9.0.1/32 dev lo
-addr add 10.9.1.1/24 dev va
-addr add 10.9.2.1/24 dev vb
-link set va up
-link set vb up
-X
-number=1
 for host in a b; do
-  printf '%s\n' 'link set lo up' "addr add 10.9.$number.2/24 dev eth0" 'link set eth0 up' "route add default via 10.9.$number.1" |
-    ip -n $host -b - || die link $host
+  ip netns add $host && ip -n $host link set lo up || die namespace $host
   : >/run/uts-$host
   unshare --uts=/run/uts-$host hostname host-$host
-  [ -z "$GUEST_DELAY" ] || { tc qdisc add dev v$host root netem delay $GUEST_DELAY; tc -n $host qdisc add dev eth0 root netem delay $GUEST_DELAY; }
   printf '#!/bin/sh\nexec nsenter --net=/run/netns/%s --uts=/run/uts-%s "$@"\n' $host $host >/guest/bin/on-$host
-  number=2
 done
-cat >/guest/bin/nfs-cut <<'X'
-#!/bin/sh
-exec ip link set v$1 down
-X
-cat >/guest/bin/nfs-heal <<'X'
-#!/bin/sh
-exec ip link set v$1 up
-X
+
+connect_to_each_other() {
+  export NFS_ADDRESS=10.9.0.1
+  echo 1 >/proc/sys/net/ipv4/ip_forward
+  ip addr add $NFS_ADDRESS/32 dev lo || die address
+  local host number=1
+  for host in a b; do
+    printf '%s\n' "link add v$host type veth peer name eth0 netns $host" "addr add 10.9.$number.1/24 dev v$host" "link set v$host up" |
+      ip -b - || die link to $host
+    printf '%s\n' "addr add 10.9.$number.2/24 dev eth0" 'link set eth0 up' "route add default via 10.9.$number.1" |
+      ip -n $host -b - || die link $host
+    [ -z "$GUEST_DELAY" ] || { tc qdisc add dev v$host root netem delay $GUEST_DELAY; tc -n $host qdisc add dev eth0 root netem delay $GUEST_DELAY; }
+    number=2
+  done
+}
+
+# Prints the commands that configure the device $1 for the entry $2 of GUEST_TAPS. See keepNeighbours in net_namespaces.ts.
+tap_commands() {
+  printf '%s\n' "addr add ${2#*=}/24 dev $1" "link set $1 up" "ntable change name arp_cache dev $1 base_reachable 36000000"
+}
+
+connect_to_taps() {
+  export NFS_ADDRESS=${1#*=}
+  ip link set eth1 netns a && ip link set eth2 netns b || die devices
+  tap_commands eth0 "$1" | ip -b - && tap_commands eth1 "$2" | ip -n a -b - && tap_commands eth2 "$3" | ip -n b -b - || die links
+}
+
+if [ -n "${GUEST_TAPS-}" ]; then connect_to_taps $GUEST_TAPS; else connect_to_each_other; fi
 cat >/guest/bin/nfs-server <<'X'
 #!/bin/sh
 [ "$1" = start ] || exec rpc.nfsd 0
@@ -154,10 +163,10 @@ cat >/guest/bin/nfs-mount <<'X'
 host=$1 options=${2:-vers=4.2} name=${3:-host-$1}
 if mountpoint -q /guest/$host; then umount /guest/$host || exit; fi
 case ,$options, in *,vers=3,*) path=/guest/srv ;; *) path=/ ;; esac
-exec nsenter --net=/run/netns/$host --uts=/run/uts-$host unshare --uts sh -c "hostname $name; mount -t nfs -o $options 10.9.0.1:$path /guest/$host"
+exec nsenter --net=/run/netns/$host --uts=/run/uts-$host unshare --uts sh -c "hostname $name; mount -t nfs -o $options $NFS_ADDRESS:$path /guest/$host"
 X
 chmod +x /guest/bin/*
-truncate -s 400M /guest/image && mkfs.ext4 -q -E nodiscard /guest/image && mount -o loop /guest/image /guest/srv || die ext4
+truncate -s "${GUEST_DISK:-400M}" /guest/image && mkfs.ext4 -q -E nodiscard /guest/image && mount -o loop /guest/image /guest/srv || die ext4
 chmod 1777 /guest/srv
 mount -t rpc_pipefs sunrpc /run/rpc_pipefs && mount -t nfsd nfsd /proc/fs/nfsd || die nfsd
 rm -rf /var/lib/nfs /etc/exports.d

@@ -7,7 +7,8 @@
 import { equal, ok } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 
-const GUEST = fileURLToPath(new URL("./guest.sh", import.meta.url));
+/** The script that runs a command in a guest. */
+export const GUEST = fileURLToPath(new URL("./guest.sh", import.meta.url));
 
 /** Configuration of a guest run. */
 export interface Guest {
@@ -45,12 +46,13 @@ function missing(): string | undefined {
   return hasAmx && !has("gcc") ? "the processor has AMX, and there is no gcc" : undefined;
 }
 
-const MISSING = missing();
+/** The reason to skip tests that need a guest, if any. */
+export const NO_GUEST = missing();
 
 /** Registers a test that runs in a guest. It is skipped with a message if no guest can boot. */
 export function testInGuest(what: string, guest: Guest): void {
-  if (MISSING) console.log(`skipped: NFS: ${what}, since ${MISSING}`);
-  Deno.test({ name: `NFS: ${what}`, ignore: MISSING !== undefined, fn: (test) => runGuest(guest, test) });
+  if (NO_GUEST) console.log(`skipped: NFS: ${what}, since ${NO_GUEST}`);
+  Deno.test({ name: `NFS: ${what}`, ignore: NO_GUEST !== undefined, fn: (test) => runGuest(guest, test) });
 }
 
 /** Runs the programs of a guest, and makes each test in them a step. */

@@ -1,6 +1,6 @@
 /**
- * Network namespaces, each connected to a shared bridge by a link that tests can take down. Requires root,
- * iproute2 and permission to create namespaces.
+ * Network namespaces, each connected to a port of a shared bridge at which tests can drop packets. Requires
+ * root, iproute2 and permission to create namespaces.
  *
  * @module
  */
@@ -36,23 +36,63 @@ function mustIp(line: string): void {
   if (!ip(...line.split(" "))) throw new Error(`Command failed: ip ${line}`);
 }
 
-/** A network namespace. */
-export interface NetNamespace {
+/** A hardware address that no interface has. Packets that are sent to it vanish. */
+export const NOBODY = "02:00:00:00:00:01";
+
+/** A host's connection to the bridge. */
+export interface Port {
+  /** The host's IP address. */
   readonly host: string;
-  /** A command prefix that execs a program in the namespace. */
-  readonly through: readonly string[];
-  /** Silently drops all traffic. */
+  /** Drops all traffic. The host keeps its carrier and gets no error, as if a distant switch had failed. */
   cut(): void;
   heal(): void;
+}
+
+/** A network namespace. */
+export interface NetNamespace extends Port {
+  /** A command prefix that execs a program in the namespace. */
+  readonly through: readonly string[];
+}
+
+/** Returns the processes in a namespace. */
+export function processesIn({ through }: Pick<NetNamespace, "through">): number[] {
+  const { stdout } = new Deno.Command("ip", { args: ["netns", "pids", through.at(-1)!] }).outputSync();
+  return new TextDecoder().decode(stdout).split("\n").filter(Boolean).map(Number);
+}
+
+/** Signals a process, unless it has exited. */
+export function sendSignal(pid: number, signal: Deno.Signal): void {
+  try {
+    Deno.kill(pid, signal);
+  } catch (error) {
+    if (!(error instanceof Deno.errors.NotFound)) throw error;
+  }
+}
+
+/**
+ * The arguments of `ip` that keep ARP entries from expiring. A failed lookup would tell TCP that the peer is
+ * unreachable, which shortens its retransmission timeout (RFC 6069) and so hides the worst case.
+ */
+const keepNeighbours = (device: string) =>
+  `ntable change name arp_cache dev ${device} base_reachable 36000000`;
+
+function portOf(bridge: string, link: string, host: string): Port {
+  return {
+    host,
+    cut: () => mustIp(`link set ${link} nomaster`),
+    heal: () => mustIp(`link set ${link} master ${bridge}`),
+  };
 }
 
 /** Removes leftovers of killed test runs, identified by the pid in their names. */
 function removeOrphans(): void {
   const { stdout } = new Deno.Command("ip", { args: ["netns", "list"] }).outputSync();
-  for (const [name, pid = "", count] of new TextDecoder().decode(stdout).matchAll(/dls-(\d+)x(\d+)-\d+/g)) {
-    if (isRunning(Number(pid))) continue;
+  for (const [name, pid = "", count] of new TextDecoder().decode(stdout).matchAll(/dls-(\w+)x(\d+)-\d+/g)) {
+    if (isRunning(parseInt(pid, 36))) continue;
+    // A frozen process ignores the signal that it got when the test died.
+    for (const pid of processesIn({ through: [name] })) sendSignal(pid, "SIGKILL");
     ip("netns", "delete", name);
-    ip("link", "delete", `dls${pid}x${count}`);
+    for (const suffix of ["", "s", "t0", "t1", "t2"]) ip("link", "delete", `dls${pid}x${count}${suffix}`);
   }
 }
 
@@ -64,14 +104,22 @@ function isRunning(pid: number): boolean {
 export class NetNamespaces implements Disposable {
   readonly all: readonly NetNamespace[];
   readonly #mark: string;
+  /** The first three numbers of every address. */
+  readonly #network: string;
+  readonly #taps: string[] = [];
 
   constructor(count: number) {
     // Interface names are limited to 15 characters. Parallel test files share the pid, but no variables.
-    const mark = this.#mark = `${Deno.pid}x${randomInt(100, 1_000)}`;
+    const mark = this.#mark = `${Deno.pid.toString(36)}x${randomInt(100, 1_000)}`;
     const [half = 0, net = 0] = crypto.getRandomValues(new Uint8Array(2));
-    const network = `10.${192 + half % 32}.${net}`;
+    const network = this.#network = `10.${192 + half % 32}.${net}`;
     removeOrphans();
-    mustIp(`link add dls${mark} type bridge`);
+    // Without an address of its own, the bridge would take one from its ports, and change it when more join.
+    mustIp(`link add dls${mark} address 02:00:00:00:00:02 type bridge`);
+    mustIp(keepNeighbours(`dls${mark}`));
+    // The spare port keeps the bridge's carrier up while all hosts are cut off.
+    mustIp(`link add dls${mark}s master dls${mark} up type veth peer name dls${mark}p`);
+    mustIp(`link set dls${mark}p arp off up`);
     mustIp(`addr add ${network}.1/24 dev dls${mark}`);
     mustIp(`link set dls${mark} up`);
     this.all = Array.from({ length: count }, (_, index) => {
@@ -83,13 +131,19 @@ export class NetNamespaces implements Disposable {
       mustIp(`link set ${link} up`);
       mustIp(`-n ${name} addr add ${host}/24 dev net`);
       mustIp(`-n ${name} link set net up`);
-      return {
-        host,
-        through: ["ip", "netns", "exec", name],
-        cut: () => mustIp(`link set ${link} down`),
-        heal: () => mustIp(`link set ${link} up`),
-      };
+      mustIp(`-n ${name} ${keepNeighbours("net")}`);
+      return { ...portOf(`dls${mark}`, link, host), through: ["ip", "netns", "exec", name] };
     });
+  }
+
+  /** Adds one of at most three ports for a virtual machine, which must open the TAP device `device`. */
+  addTap(): Port & { readonly device: string } {
+    const index = this.#taps.length;
+    const device = `dls${this.#mark}t${index}`;
+    mustIp(`tuntap add ${device} mode tap`);
+    this.#taps.push(device);
+    mustIp(`link set ${device} master dls${this.#mark} up`);
+    return { ...portOf(`dls${this.#mark}`, device, `${this.#network}.${100 + index}`), device };
   }
 
   /**
@@ -102,8 +156,7 @@ export class NetNamespaces implements Disposable {
       mustIp(`${neighbours} flush dev net nud permanent`);
       for (const to of this.all) {
         if (to === from || !(isolated.includes(from) || isolated.includes(to))) continue;
-        // No interface has this address.
-        mustIp(`${neighbours} replace ${to.host} lladdr 02:00:00:00:00:01 dev net nud permanent`);
+        mustIp(`${neighbours} replace ${to.host} lladdr ${NOBODY} dev net nud permanent`);
       }
     }
   }
@@ -114,6 +167,7 @@ export class NetNamespaces implements Disposable {
       mustIp(`link delete dls${this.#mark}${index}`);
       mustIp(`netns delete dls-${this.#mark}-${index}`);
     }
+    for (const device of [...this.#taps, `dls${this.#mark}s`]) mustIp(`link delete ${device}`);
     mustIp(`link delete dls${this.#mark}`);
   }
 }

@@ -6,14 +6,13 @@
 import { equal } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { DIE_WITH_PARENT } from "../tools.ts";
-import type { NetNamespace } from "./net_namespaces.ts";
+import { type NetNamespace, processesIn } from "./net_namespaces.ts";
 
 const DELAY_LINE = fileURLToPath(new URL("delay_line.py", import.meta.url));
 
 /** Delays each fsync of the host's etcd. Requires strace. */
-export function slowDisk({ through }: NetNamespace, delayMs: number): AsyncDisposable {
-  const { stdout } = new Deno.Command("ip", { args: ["netns", "pids", through.at(-1)!] }).outputSync();
-  const pids = new TextDecoder().decode(stdout).trim().replaceAll("\n", ",");
+export function slowDisk(space: NetNamespace, delayMs: number): AsyncDisposable {
+  const pids = processesIn(space).join();
   const processes = new Deno.Command("ps", { args: ["-o", "pid=,comm=", "-p", pids] }).outputSync();
   const [, pid] = /(\d+) etcd$/m.exec(new TextDecoder().decode(processes.stdout))!;
   const calls = "fsync,fdatasync";

@@ -82,11 +82,6 @@ async function inject(begin: readonly string[], end: readonly string[]): Promise
   return { heal, [Symbol.asyncDispose]: heal };
 }
 
-/** Cuts a host off from the file server, the other host and the clients. */
-export function partitionHost(host: Host): Promise<Fault> {
-  return inject(["nfs-cut", host], ["nfs-heal", host]);
-}
-
 /** Cuts a host off from the file server only. */
 export function cutNfs(host: Host): Promise<Fault> {
   const route = (verb: string) => ["ip", "-n", host, "route", verb, "blackhole", ADDRESSES.server];
@@ -134,15 +129,6 @@ export async function program(name: string, ...args: string[]): Promise<ProcessR
 /** Runs a daemon under the given host name until it exits. */
 export function serve(name: string, directory: string): Promise<ProcessResult> {
   return program(name, "--directory", directory, "--address", "127.0.0.1:0", "--http-address", "off");
-}
-
-/** Fills the disk of the server, with files beside the directories of tests. */
-export function fillDisk(): Promise<Fault> {
-  const path = `${environment("NFS_SRV")}/filler`;
-  // Use decreasing file sizes to fill the disk to the last block.
-  const script = 'mkdir "$0"; for size in 256M 64M 16M 4M 1M 256K 64K 16K 4K; do for n in 1 2 3 4 5 6; do ' +
-    'fallocate -l $size "$0/$size-$n" 2>/dev/null || break; done; done; sync';
-  return inject(["sh", "-c", script, path], ["rm", "-rf", path]);
 }
 
 /** Sleeps for `ms` milliseconds. */

@@ -1,21 +1,11 @@
 /**
- * Outages of the file server, which affect both hosts.
+ * A daemon during an outage of the file server. `deno task failures` tests what happens to the locks.
  *
  * @module
  */
 import { equal, ok, rejects } from "node:assert/strict";
-import { fillDisk, NFS_LEASE_MS, originOf, pause, soon, stopNfsServer } from "./fixture.ts";
-import { TwoHosts, Workload } from "./two_hosts.ts";
-
-Deno.test("[I-1] [I-6] a short restart of the file server loses no lock, and causes no takeover", async () => {
-  await using hosts = await TwoHosts.start();
-  await using workload = await Workload.start(hosts);
-  await using outage = await stopNfsServer();
-  await pause(5_000);
-  await outage.heal();
-  await workload.check("restart of the file server");
-  equal(hosts.terms, 1);
-});
+import { originOf, soon, stopNfsServer } from "./fixture.ts";
+import { TwoHosts } from "./two_hosts.ts";
 
 Deno.test("[I-17] health checks and timeouts work while NFS calls hang", async () => {
   await using hosts = await TwoHosts.start();
@@ -35,25 +25,4 @@ Deno.test("[I-17] health checks and timeouts work while NFS calls hang", async (
 
   await outage.heal();
   await soon("the daemon is ready", async () => await statusOf("/readyz") === 200);
-});
-
-Deno.test("[I-6] a full file server refuses new locks, and connected holders keep theirs", async () => {
-  await using hosts = await TwoHosts.start();
-  const holder = await hosts.connect("b", { grace: NFS_LEASE_MS });
-  const other = await hosts.connect("a");
-  const held = await holder.acquire("held");
-  await using disk = await fillDisk();
-
-  // The journal's last block has room for a few more records.
-  const exhaustJournal = async () => {
-    for (let index = 0;; index++) await other.acquire(`new/${index}`, { wait: 1_000 });
-  };
-  await rejects(exhaustJournal, { code: "STORE_UNAVAILABLE" });
-  await pause(1.5 * NFS_LEASE_MS);
-  await disk.heal();
-
-  await soon("new locks are granted", () => other.tryAcquire("new").catch(() => null));
-  held.signal.throwIfAborted();
-  equal(await held.verify(), true);
-  equal(hosts.terms, 1);
 });

@@ -1,0 +1,49 @@
+/**
+ * Servers on a local directory, as in the single-server guide.
+ *
+ * @module
+ */
+import { commandsOf } from "../support/guides.ts";
+import { Lab } from "../support/lab.ts";
+import { type Deployment, fillScript, repairAt, systemdServer } from "./deployment.ts";
+
+const DIRECTORY = "/var/lib/distrilock";
+/** The guide's options for a standby, on an address that other hosts can reach. */
+const STANDBY_OPTIONS = "--address 0.0.0.0:13133 --http-address 0.0.0.0:13134 --server-name second";
+
+export async function deployLocal(store: "single" | "standby"): Promise<Deployment> {
+  await using starting = new AsyncDisposableStack();
+  const lab = starting.use(new Lab(["lock1"]));
+  const host = lab.host("lock1");
+  await lab.machines.installBinary();
+  // The directory gets a file system of its own, which a trial can fill.
+  await host.must(`mkdir -p ${DIRECTORY}; mount -t tmpfs -o size=2G tmpfs ${DIRECTORY}`);
+  await lab.follow(commandsOf("deployment/single-server", "Serve other hosts").slice(0, 1));
+  const servers = [systemdServer(host)];
+  if (store === "standby") {
+    await host.must(`cd /etc/systemd/system
+      sed 's/^ExecStart=.*/& ${STANDBY_OPTIONS}/' distrilock.service >second.service
+      systemctl daemon-reload
+      systemctl start second`);
+    servers.push(systemdServer(host, "second", 13133));
+  }
+  starting.move();
+  return {
+    store,
+    lab,
+    servers,
+    storeServices: [],
+    storePorts: [],
+    prepareActive: async () => servers[await lab.activeAmong(servers.map(({ origin }) => origin))]!,
+    async repair(options) {
+      await Promise.all(servers.map((server) => server.kill()));
+      await repairAt(lab, host, options);
+      await Promise.all(servers.map((server) => server.start()));
+    },
+    async fillDisk() {
+      await host.must(fillScript(DIRECTORY));
+      return () => host.must(`rm -r ${DIRECTORY}/filler`);
+    },
+    damageJournal: async () => void await host.must(`sed -i 2d ${DIRECTORY}/.distrilock/journal`),
+  };
+}

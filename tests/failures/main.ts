@@ -1,0 +1,154 @@
+/**
+ * Runs the table of failures in `docs/guarantees.md` on real hosts. See `docs/internals/testing.md`.
+ *
+ * @module
+ */
+import { AssertionError } from "node:assert/strict";
+import { parseArgs } from "node:util";
+import { CLIENTS } from "../clients/clients.ts";
+import { NO_GUEST } from "../e2e/nfs/guests.ts";
+import { NO_ETCD } from "../support/etcd/etcd_cluster.ts";
+import { NO_ETCDCTL } from "../support/etcd/etcd_operator.ts";
+import { NO_MACHINES } from "../support/machines.ts";
+import { hasTool } from "../support/tools.ts";
+import { type Deployment, type Store, STORES } from "./deployment.ts";
+import { deployExternalEtcd, deployManagedEtcd } from "./etcd.ts";
+import { buildDrivers } from "./holders.ts";
+import { deployLocal } from "./local.ts";
+import { deployNfs } from "./nfs.ts";
+import { describe, type Measurement, savePages } from "./report.ts";
+import { ROWS } from "./table.ts";
+import { runTrial, type Trial } from "./trial.ts";
+
+const ALL_STORES = Object.keys(STORES) as Store[];
+const USAGE = `Usage: deno task failures [--store ${
+  ALL_STORES.join("|")
+}]… [--filter REGEX] [--quick] [--save]`;
+
+const DEPLOY: Readonly<Record<Store, () => Promise<Deployment>>> = {
+  "single": () => deployLocal("single"),
+  "standby": () => deployLocal("standby"),
+  "managed-etcd": deployManagedEtcd,
+  "external-etcd": deployExternalEtcd,
+  "nfs": deployNfs,
+};
+
+interface Options {
+  readonly stores: readonly Store[];
+  readonly filter: RegExp;
+  readonly isQuick: boolean;
+  readonly saves: boolean;
+}
+
+function readOptions(): Options {
+  try {
+    const flag = { type: "boolean", default: false } as const;
+    const options = {
+      store: { type: "string", multiple: true },
+      filter: { type: "string" },
+      quick: flag,
+      save: flag,
+      help: flag,
+    } as const;
+    const { store, filter, quick, save, help } = parseArgs({ args: Deno.args, options }).values;
+    if (help) {
+      console.log(USAGE);
+      Deno.exit();
+    }
+    const unknown = store?.find((name) => !Object.hasOwn(STORES, name));
+    if (unknown !== undefined) throw new Error(`Invalid --store "${unknown}".`);
+    if (save && (store || filter || quick)) throw new Error("Option --save requires the whole table.");
+    return {
+      stores: store as Store[] ?? ALL_STORES,
+      filter: new RegExp(filter ?? ""),
+      isQuick: quick,
+      saves: save,
+    };
+  } catch (error) {
+    console.error(`${(error as Error).message}\n${USAGE}`);
+    Deno.exit(64);
+  }
+}
+
+/** Returns what this machine lacks to test these stores. */
+function findMissing(stores: readonly Store[]): string[] {
+  const tools = stores.includes("managed-etcd") ? ["haproxy", "strace"] : [];
+  const reasons = [
+    NO_MACHINES,
+    stores.some((store) => store.endsWith("etcd")) ? NO_ETCD ?? NO_ETCDCTL : undefined,
+    stores.includes("nfs") ? NO_GUEST : undefined,
+    ...tools.filter((tool) => !hasTool(tool)).map((tool) => `${tool} is not installed`),
+    ...CLIENTS.filter((client) => !client.isInstalled()).map(({ name }) => `${name} is not installed`),
+  ];
+  return reasons.filter((reason) => reason !== undefined);
+}
+
+const { stores, filter, isQuick, saves } = readOptions();
+const measurements: Measurement[] = [];
+const failures: string[] = [];
+let logDirectory: string | undefined;
+
+function trialsOn(store: Store, { areAlone }: { readonly areAlone: boolean }): Trial[] {
+  return ROWS.flatMap(({ trials }) => trials).filter((trial) =>
+    (trial.runsAlone ?? false) === areAlone && filter.test(trial.title) &&
+    (isQuick ? trial.quick : trial.stores)?.includes(store)
+  );
+}
+
+/** Runs trials one after another. After a failure, the next trial gets a new deployment. */
+async function runOn(store: Store, trials: readonly Trial[]): Promise<void> {
+  let deployment: Deployment | undefined;
+  for (const trial of trials) {
+    const title = `${STORES[store]}: ${trial.title}`;
+    try {
+      deployment ??= await DEPLOY[store]();
+      const result = await runTrial(trial, deployment);
+      measurements.push({ store, trial, result });
+      print(`ok      ${title}: ${describe(result)}`);
+    } catch (error) {
+      failures.push(title);
+      print(`FAILED  ${title}`);
+      console.log(error instanceof AssertionError ? error.message : error);
+      if (deployment) await saveLogs(deployment, title);
+      await deployment?.lab.disposeAsync();
+      deployment = undefined;
+    }
+  }
+  await deployment?.lab.disposeAsync();
+}
+
+async function saveLogs({ servers }: Deployment, title: string): Promise<void> {
+  logDirectory ??= Deno.makeTempDirSync({ prefix: "distrilock-failures-" });
+  for (const [index, server] of servers.entries()) {
+    const log = await server.log().catch((error) => `Cannot read the log: ${error}`);
+    Deno.writeTextFileSync(`${logDirectory}/${title.replaceAll(/\W+/g, "-")}-${index + 1}.log`, log);
+  }
+}
+
+function print(line: string): void {
+  console.log(`${new Date().toISOString().slice(11, 19)} ${line}`);
+}
+
+const missing = findMissing(stores);
+if (missing.length > 0) {
+  console.error(`Cannot run the table of failures: ${missing.join("; ")}.`);
+  Deno.exit(69);
+}
+await buildDrivers();
+// The trials mostly wait, so the stores share the machine.
+await Promise.all(
+  stores.map((store) => runOn(store, trialsOn(store, { areAlone: false }))),
+);
+for (const store of stores) {
+  for (const trial of trialsOn(store, { areAlone: true })) await runOn(store, [trial]);
+}
+
+for (const title of failures) console.log(`Failed: ${title}`);
+if (logDirectory) console.log(`The servers' logs are in ${logDirectory}.`);
+const hasPassed = failures.length === 0 && measurements.length > 0;
+const seconds = Math.round(performance.now() / 1_000);
+console.log(
+  `${hasPassed ? "ok" : "FAILED"} | ${measurements.length} passed | ${failures.length} failed (${seconds}s)`,
+);
+if (hasPassed && saves) await savePages(measurements);
+Deno.exit(hasPassed ? 0 : 1);

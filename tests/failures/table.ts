@@ -1,0 +1,370 @@
+/**
+ * The table of failures in `docs/guarantees.md`, with the trials that test each row.
+ *
+ * Linux retransmits a lost TCP segment after about 0.2, 0.6, 1.4, 3, 6.2, 12.6 and 25.4 s. A connection that
+ * waits for this is down until the next step, so packets are dropped for times on both sides of the steps.
+ *
+ * @module
+ */
+import { setTimeout as sleep } from "node:timers/promises";
+import { slowDisk, slowNetwork } from "../support/faults/slow_host.ts";
+import type { Store } from "./deployment.ts";
+import {
+  allPorts,
+  damageJournal,
+  dropPackets,
+  fillDisk,
+  freeze,
+  interrupt,
+  interruptStore,
+  keepingRoles,
+  LONG_MS,
+  loseHost,
+  restartEach,
+  restartFileServer,
+  separateFromStore,
+  slowActiveHost,
+  slowAllHosts,
+  takeOver,
+  untilBackoffEnds,
+  untilCheckPasses,
+} from "./faults.ts";
+import { KINDS } from "./holders.ts";
+import { fill, fillSlowHost } from "./limits.ts";
+import { survivorsOf, type Trial } from "./trial.ts";
+
+export interface Row {
+  readonly failure: string;
+  readonly heldLocks: string;
+  /** `{pause}` and `{resume}` stand for the longest measured times on each store. See `Result`. */
+  readonly newRequests: string;
+  readonly trials: readonly Trial[];
+}
+
+const LOCAL: readonly Store[] = ["single", "standby"];
+const MANAGED: readonly Store[] = ["managed-etcd"];
+/** The stores whose connections are not the daemon's to renew. */
+const FOREIGN: readonly Store[] = ["external-etcd", "nfs"];
+const ETCD: readonly Store[] = ["managed-etcd", "external-etcd"];
+const DISTRIBUTED = [...MANAGED, ...FOREIGN];
+const WITH_STANDBY: readonly Store[] = ["standby", ...DISTRIBUTED];
+const ALL = [...LOCAL, ...DISTRIBUTED];
+
+/** Returns a trial for each length of an interruption, in seconds. Its holders survive what is promised. */
+function lasting(
+  lengths: readonly number[],
+  title: string,
+  stores: readonly Store[],
+  define: (ms: number) => Pick<Trial, "inject"> & Partial<Trial>,
+): Trial[] {
+  return lengths.map((seconds) => {
+    const ms = seconds * 1_000;
+    return { title: `${title} for ${seconds} s`, stores, keeps: survivorsOf(ms), ...define(ms) };
+  });
+}
+
+const ALL_BUT_LEADERS = KINDS.filter((kind) => kind !== "leader");
+const LONG = LONG_MS / 1_000;
+
+const CLIENT_ROWS: readonly Row[] = [
+  {
+    failure: "A client crashes",
+    heldLocks: "Freed after 30 s. A lease stays until its TTL expires.",
+    newRequests: "Wait for that.",
+    trials: [{
+      title: "the clients are killed",
+      stores: ALL,
+      keeps: [],
+      holdersAre: "dead",
+      async inject({ applications }) {
+        applications.kill();
+        await sleep(LONG_MS);
+      },
+    }],
+  },
+  {
+    failure: "A client is cut off or frozen, or its event loop is blocked",
+    heldLocks:
+      "Kept for 20 s. Then the holder is warned, and the lock is freed after 30 s. A stalled client " +
+      "gets the warning when it runs again.",
+    newRequests: "Wait for that.",
+    trials: [
+      ...lasting([8, 20, LONG], "the clients' packets are dropped", ALL, (ms) => ({
+        holdersAre: "cut off",
+        quick: ms === LONG_MS ? ["single"] : [],
+        inject: ({ deployment }) => dropPackets([deployment.lab.host("app1").space], ms),
+      })),
+      ...lasting([8, 20, LONG], "the clients are frozen", ALL, (ms) => ({
+        holdersAre: "frozen",
+        async inject({ applications }) {
+          applications.freeze();
+          await sleep(ms);
+          applications.thaw();
+        },
+      })),
+    ],
+  },
+];
+
+const SERVER_ROWS: readonly Row[] = [
+  {
+    failure: "The only server crashes or restarts",
+    heldLocks: "Kept, if the server is back within 20 s.",
+    newRequests: "Wait for the server, as does `once`. A library gives up after 10 s without a session.",
+    trials: [
+      ...lasting([8, 20], "the server is killed", ["single"], (ms) => ({
+        inject: ({ active }) => interrupt([active], "kill", ms),
+      })),
+      ...lasting([20], "the server is stopped", ["single"], (ms) => ({
+        quick: ["single"],
+        inject: ({ active }) => interrupt([active], "stop", ms),
+      })),
+    ],
+  },
+  {
+    failure: "The active server stops or crashes, and there is a standby",
+    heldLocks: "Kept.",
+    newRequests: "Pause for {pause}.",
+    trials: [
+      {
+        title: "each server is restarted",
+        stores: WITH_STANDBY,
+        keeps: KINDS,
+        quick: DISTRIBUTED,
+        inject: restartEach,
+      },
+      {
+        title: "the active server is killed",
+        stores: WITH_STANDBY,
+        keeps: KINDS,
+        quick: ["standby"],
+        inject: ({ active }) => interrupt([active], "kill", 16_000),
+      },
+    ],
+  },
+  {
+    failure: "The active server crashes at the default limits of locks and data",
+    heldLocks: "Kept. A leader may lose its term. Raise `grace` if your servers are slower.",
+    newRequests: "Pause for {pause}.",
+    trials: [
+      {
+        title: "the active server is killed at its limits",
+        stores: [...LOCAL, ...ETCD],
+        keeps: ALL_BUT_LEADERS,
+        runsAlone: true,
+        prepare: async (deployment, note) => note(await fill(deployment)),
+        inject: takeOver,
+      },
+      {
+        title: "the active server is killed, and its successor is slow to restore",
+        stores: ["nfs"],
+        keeps: ALL_BUT_LEADERS,
+        runsAlone: true,
+        isUntimed: true,
+        prepare: async (deployment, note) => note(await fillSlowHost(deployment)),
+        inject: takeOver,
+      },
+    ],
+  },
+  {
+    failure: "The active server's host fails, freezes or is cut off (etcd, NFS)",
+    heldLocks: "Kept.",
+    newRequests:
+      "Pause for {pause}. On NFS, a [plain name](concepts.md#stores) that a frozen server held cannot " +
+      "pass on until it thaws or dies.",
+    trials: [
+      {
+        title: "the active host is lost",
+        stores: DISTRIBUTED,
+        keeps: KINDS,
+        quick: DISTRIBUTED,
+        inject: ({ active }) => loseHost(active),
+      },
+      {
+        title: "the active server is frozen",
+        stores: DISTRIBUTED,
+        keeps: KINDS,
+        inject: ({ active }) => freeze(active, LONG_MS),
+      },
+      {
+        title: "the active host's packets are dropped",
+        stores: DISTRIBUTED,
+        keeps: KINDS,
+        prepare: untilBackoffEnds,
+        inject: ({ active }) => dropPackets([active.port], LONG_MS),
+      },
+      {
+        title: "the active host cannot reach the store",
+        stores: DISTRIBUTED,
+        keeps: KINDS,
+        prepare: untilBackoffEnds,
+        inject: separateFromStore,
+      },
+    ],
+  },
+  {
+    failure: "The active server freezes (local directory)",
+    heldLocks: "Kept for 20 s. Then holders are warned.",
+    newRequests: "Wait until it thaws or dies.",
+    trials: lasting([8, 20, LONG], "the active server is frozen", LOCAL, (ms) => ({
+      ...ms === 20_000 && { quick: ["standby"] },
+      inject: ({ active }) => freeze(active, ms),
+    })),
+  },
+  {
+    failure: "A standby fails",
+    heldLocks: "Kept.",
+    newRequests: "Its clients move to another server within {pause}.",
+    trials: [
+      {
+        title: "a standby is frozen",
+        stores: ["standby"],
+        keeps: KINDS,
+        inject: ({ deployment, standby }) => keepingRoles(deployment, () => freeze(standby, LONG_MS)),
+      },
+      {
+        title: "a standby's host is lost",
+        stores: DISTRIBUTED,
+        keeps: KINDS,
+        inject: ({ deployment, standby }) => keepingRoles(deployment, () => loseHost(standby)),
+      },
+    ],
+  },
+  {
+    failure: "One host of three has a slow disk or network (managed etcd)",
+    heldLocks: "Kept. A leader may lose its term.",
+    newRequests: "Pause for {pause}. The host hands over its roles, unless all hosts are slow.",
+    trials: [
+      {
+        title: "the active host has a slow disk",
+        stores: MANAGED,
+        keeps: ALL_BUT_LEADERS,
+        prepare: untilCheckPasses,
+        inject: (scene) => slowActiveHost(scene, "disk", (space) => slowDisk(space, 700)),
+      },
+      {
+        title: "the active host has a slow network",
+        stores: MANAGED,
+        keeps: ALL_BUT_LEADERS,
+        prepare: untilCheckPasses,
+        inject: (scene) => slowActiveHost(scene, "network", (space) => slowNetwork(space, 600)),
+      },
+      {
+        title: "all hosts have slow disks",
+        stores: MANAGED,
+        keeps: ALL_BUT_LEADERS,
+        isUntimed: true,
+        inject: (scene) => slowAllHosts(scene, (space) => slowDisk(space, 700)),
+      },
+      {
+        title: "all hosts have slow networks",
+        stores: MANAGED,
+        keeps: ALL_BUT_LEADERS,
+        quick: MANAGED,
+        isUntimed: true,
+        inject: (scene) => slowAllHosts(scene, (space) => slowNetwork(space, 300)),
+      },
+    ],
+  },
+];
+
+const STORE_ROWS: readonly Row[] = [
+  {
+    failure: "The network drops all packets (local directory, managed etcd)",
+    heldLocks: "Kept for 20 s. Then holders are warned.",
+    newRequests: "Resume within {resume} of its end.",
+    trials: lasting([5, 8, 12, 14, 20, 27], "all packets are dropped", [...LOCAL, ...MANAGED], (ms) => ({
+      ...ms <= 20_000 && { resumesWithinMs: 5_000 },
+      ...ms === 20_000 && { quick: MANAGED },
+      inject: ({ deployment }) => dropPackets(allPorts(deployment), ms),
+    })),
+  },
+  {
+    failure: "The network drops all packets (external etcd, NFS)",
+    heldLocks: "Kept for 20 s with the settings for [etcd](reference/etcd.md#packet-loss) and " +
+      "[NFS](deployment/nfs.md#configure-the-file-server), and for 12 s without them. A leader may lose its term.",
+    newRequests: "With the settings, resume within {resume} of its end.",
+    trials: [
+      ...lasting([8, 12, 15, 20], "all packets are dropped", FOREIGN, (ms) => ({
+        keeps: ALL_BUT_LEADERS,
+        quick: ms === 20_000 ? FOREIGN : [],
+        inject: ({ deployment }) => dropPackets(allPorts(deployment), ms),
+      })),
+      ...lasting([12, 20], "without the settings, all packets are dropped", FOREIGN, (ms) => ({
+        keeps: ms <= 12_000 ? survivorsOf(ms) : [],
+        isUntimed: true,
+        prepare: (deployment) => deployment.useSystemDefaults!(),
+        inject: ({ deployment }) => dropPackets(allPorts(deployment), ms),
+      })),
+    ],
+  },
+  {
+    failure: "etcd loses its majority, or the NFS server stops",
+    heldLocks: "Kept for 20 s. Then holders are warned.",
+    newRequests: "Fail with `STORE_UNAVAILABLE` or `UNREACHABLE` when their wait ends.",
+    trials: [
+      ...lasting(
+        [8, 20, LONG],
+        "two members are down",
+        ETCD,
+        (ms) => ({ inject: (scene) => interruptStore(scene, ms) }),
+      ),
+      ...lasting(
+        [8, 20, LONG],
+        "the file server is down",
+        ["nfs"],
+        (ms) => ({ inject: (scene) => restartFileServer(scene, ms) }),
+      ),
+    ],
+  },
+  {
+    failure: "The disk is full (local directory, NFS)",
+    heldLocks:
+      "Kept while the holder stays connected. Leases, leaders and locks with a TTL cannot be renewed.",
+    newRequests: "Fail with `STORE_UNAVAILABLE`.",
+    trials: [{
+      title: "the disk is full",
+      stores: [...LOCAL, "nfs"],
+      keeps: ["lock", "job"],
+      inject: fillDisk,
+    }],
+  },
+  {
+    failure: "The server's host loses power (local directory; [simulated](../tests/sim/faults.ts))",
+    heldLocks:
+      "The latest locks may be forgotten, but their holders are warned in time. Values, job records " +
+      "and locks with a timeout over 60 s are kept.",
+    newRequests: "Pause for up to 60 s after the reboot.",
+    trials: [],
+  },
+  {
+    failure: "The journal is damaged (on etcd and NFS, [simulated](../tests/sim/faults.ts))",
+    heldLocks: "Lost. Holders are warned.",
+    newRequests: "Refused until you [repair](runbook.md#the-journal-is-damaged) the journal.",
+    trials: [{
+      title: "the journal is damaged",
+      stores: LOCAL,
+      keeps: [],
+      inject: damageJournal,
+    }],
+  },
+  {
+    failure: "You repair, restore or force a quorum",
+    heldLocks: "Lost. Known leases and minimum holds keep their names reserved.",
+    newRequests: "Pause for 60 s, or for the longest grace period in use.",
+    trials: [{
+      title: "an operator reports a rollback",
+      stores: ALL,
+      keeps: [],
+      inject: ({ deployment }) => deployment.repair("--rolled-back"),
+    }],
+  },
+  {
+    failure: "A wall clock is stepped ([simulated](../tests/sim/faults.ts))",
+    heldLocks: "Kept. A client may take a large forward step for a suspension, and give up its locks.",
+    newRequests: "Unaffected.",
+    trials: [],
+  },
+];
+
+export const ROWS: readonly Row[] = [...CLIENT_ROWS, ...SERVER_ROWS, ...STORE_ROWS];

@@ -1,0 +1,215 @@
+/**
+ * Runs one failure on one deployment, and judges what the holders and the contenders saw.
+ *
+ * @module
+ */
+import { deepEqual, ok, rejects } from "node:assert/strict";
+import { setTimeout as sleep } from "node:timers/promises";
+import type { ErrorCode, LockError } from "../../client/mod.ts";
+import { eventually } from "../support/eventually.ts";
+import { Contenders } from "./contenders.ts";
+import type { Deployment, Server, Store, Undo } from "./deployment.ts";
+import { Applications, type Holder, type Kind, KINDS, LEASE_TTL_MS } from "./holders.ts";
+
+/** The longest interruption that each kind of holder is promised to survive, with default options. */
+export const SURVIVED_MS: Readonly<Record<Kind, number>> = {
+  lock: 20_000,
+  leader: 8_000,
+  lease: LEASE_TTL_MS / 2,
+  job: 20_000,
+};
+
+/** How long a holder that has fallen silent keeps its lock at most. */
+const FREED_MS = { lock: 30_000, leader: 15_000, lease: LEASE_TTL_MS, job: 30_000 };
+/** An allowance for a busy machine, on top of a promised time. */
+const SLACK_MS = 2_000;
+/** The time in which a fault begins. */
+const RENEWAL_DELAY_MS = 1_000;
+/** Longer than any pause, including the one after a repair. */
+const RESUME_MS_MAX = 120_000;
+/** On NFS, a plain name can stay locked in the name of a failed host for one NFS lease. */
+const HANDOVER_MS_MAX = 40_000;
+
+/** What a fault can act on. */
+export interface Scene {
+  readonly deployment: Deployment;
+  readonly active: Server;
+  readonly standby: Server;
+  readonly applications: Applications;
+  /** Checks that a new request fails with one of these codes when its wait ends. */
+  expectRefusal(codes: readonly ErrorCode[]): Promise<void>;
+  /** Whether each contender has been granted a lock since a time of `performance.now()`. */
+  hasResumed(sinceMs: number): boolean;
+  /** Reports a figure of the trial's own. */
+  note(text: string): void;
+}
+
+export interface Trial {
+  readonly title: string;
+  readonly stores: readonly Store[];
+  /** The kinds of holder that must keep their locks. The others must be warned before theirs pass on. */
+  readonly keeps: readonly Kind[];
+  /**
+   * What becomes of the holders, if the fault is their own. Their locks must then be freed in time. A dead
+   * holder gets no warning, and a frozen one gets it when it thaws.
+   */
+  readonly holdersAre?: "dead" | "frozen" | "cut off";
+  /** How soon after the fault has ended grants must resume. */
+  readonly resumesWithinMs?: number;
+  /** Whether the row's figures leave this trial out. */
+  readonly isUntimed?: boolean;
+  /** Whether the trial needs all CPUs, and a deployment of its own. */
+  readonly runsAlone?: boolean;
+  /** The stores on which `--quick` runs this trial. */
+  readonly quick?: readonly Store[];
+  /** Runs before the holders start. */
+  prepare?(deployment: Deployment, note: Scene["note"]): Promise<Undo | void>;
+  /** Causes the fault, and resolves when it has ended. */
+  inject(scene: Scene): Promise<void>;
+}
+
+export interface Result {
+  /** The longest time for which one of the contenders got no grant. */
+  readonly pauseMs: number;
+  /** The time from the end of the fault until each contender had a grant. */
+  readonly resumeMs: number;
+  /** The kinds of which some holder lost its lock. */
+  readonly lost: readonly Kind[];
+  readonly notes: readonly string[];
+}
+
+/** Returns the kinds of holder that are promised to survive an interruption. */
+export function survivorsOf(outageMs: number): Kind[] {
+  return KINDS.filter((kind) => SURVIVED_MS[kind] >= outageMs);
+}
+
+let trialCount = 0;
+
+/** Rejects if a promise was broken. The deployment is then in an unknown state. */
+export async function runTrial(trial: Trial, deployment: Deployment): Promise<Result> {
+  const prefix = `trial${++trialCount}`;
+  await using resources = new AsyncDisposableStack();
+  await untilHealthy(deployment);
+  const notes: string[] = [];
+  const note = (text: string) => void notes.push(text);
+  const undo = await trial.prepare?.(deployment, note);
+  if (undo) resources.defer(async () => void await undo());
+  const active = await deployment.prepareActive();
+  const applications = resources.use(new Applications(deployment.lab.host("app1").space));
+  await startHolders(applications, deployment, prefix);
+  const contenders = resources.use(new Contenders(deployment, prefix));
+  for (const holder of applications.holders) contenders.waitFor(holder);
+  await eventually("the contenders run", () => contenders.resumedAfterMs(0), RESUME_MS_MAX);
+  await applications.ageLeases();
+
+  const startMs = performance.now();
+  const fault = trial.inject({
+    deployment,
+    active,
+    standby: deployment.servers.find((server) => server !== active)!,
+    applications,
+    expectRefusal: (codes) => expectRefusal(contenders, prefix, codes),
+    hasResumed: (sinceMs) => contenders.resumedAfterMs(sinceMs) !== undefined,
+    note,
+  });
+  // Faults on hosts take a moment to begin, and a renewal must not slip in before them.
+  await Promise.all([fault, sleep(RENEWAL_DELAY_MS).then(() => applications.startRenewing())]);
+  const endMs = performance.now();
+
+  if (trial.holdersAre) await expectFreed(trial, applications.holders, contenders, startMs);
+  const resumeMs = await eventually(
+    "grants resume",
+    () => contenders.resumedAfterMs(endMs),
+    RESUME_MS_MAX,
+    50,
+  );
+  await untilHealthy(deployment);
+  // A holder that has not reconnected yet could still lose its lock.
+  await sleep(SLACK_MS);
+  const pauseMs = contenders.longestPauseMs(startMs);
+  const lost = await judge(trial, applications.holders, contenders);
+  deepEqual(await contenders.stop(), [], "the contenders' turns");
+  ok(resumeMs <= (trial.resumesWithinMs ?? Infinity), `grants resumed after ${Math.round(resumeMs)} ms`);
+  return { pauseMs, resumeMs, lost, notes };
+}
+
+function untilHealthy({ lab, servers, balancer }: Deployment): Promise<void> {
+  return lab.untilReady([...servers, ...balancer ? [balancer] : []].map(({ origin }) => origin));
+}
+
+/** Starts every client with the servers' addresses and, if there is a balancer, again with its address. */
+async function startHolders(
+  applications: Applications,
+  { lab, servers, balancer }: Deployment,
+  prefix: string,
+): Promise<void> {
+  const routes = { direct: servers.map(({ url }) => url).join(), balanced: balancer?.url };
+  for (const [route, urls] of Object.entries(routes)) {
+    if (urls === undefined) continue;
+    const config = `${lab.secrets}/clients/app1.json`;
+    await applications.start(`${prefix}.${route}`, {
+      DISTRILOCK_CLIENT_CONFIG: config,
+      DISTRILOCK_SERVER: urls,
+    });
+  }
+}
+
+async function expectRefusal(
+  { rival }: Contenders,
+  prefix: string,
+  codes: readonly ErrorCode[],
+): Promise<void> {
+  const waitMs = 1_000;
+  const sentMs = performance.now();
+  await rejects(rival.acquire(`${prefix}/refused`, { wait: waitMs }), (error: LockError) => {
+    ok(codes.includes(error.code), `${error.code}: ${error.message}`);
+    return true;
+  });
+  const elapsedMs = Math.round(performance.now() - sentMs);
+  ok(elapsedMs < waitMs + 1_000 + SLACK_MS, `a wait of ${waitMs} ms ended after ${elapsedMs} ms`);
+}
+
+/** Checks that the locks of silent holders have passed on neither too early nor too late. */
+async function expectFreed(
+  { holdersAre }: Trial,
+  holders: readonly Holder[],
+  { takeovers }: Contenders,
+  silentSinceMs: number,
+): Promise<void> {
+  const silentMs = performance.now() - silentSinceMs;
+  for (const holder of holders) {
+    const { kind, name } = holder;
+    if (!takeovers.has(holder) && silentMs < FREED_MS[kind] + SLACK_MS) continue;
+    const heldMs = Math.round((takeovers.get(holder)?.atMs ?? Infinity) - silentSinceMs);
+    ok(
+      heldMs > SURVIVED_MS[kind] && heldMs < FREED_MS[kind] + SLACK_MS,
+      `${name} was freed after ${heldMs} ms`,
+    );
+    if (holdersAre === "frozen") await eventually(`${name} is warned`, () => holder.isWarned, SLACK_MS);
+  }
+}
+
+/** Has each holder that still has its lock release it. Returns the kinds that lost their locks. */
+async function judge(trial: Trial, holders: readonly Holder[], { takeovers }: Contenders): Promise<Kind[]> {
+  const canBeWarned = trial.holdersAre !== "dead" && trial.holdersAre !== "frozen";
+  const lost = holders.filter((holder) => holder.isWarned || takeovers.has(holder));
+  const unwarned = lost.filter((holder) => canBeWarned && takeovers.get(holder)?.wasWarned === false);
+  expectNone(unwarned, "passed on before the holder was warned");
+  const promised = lost.filter(({ kind }) => trial.keeps.includes(kind));
+  expectNone(promised, "should have been kept, but was lost");
+
+  // Only a confirmed release shows that the server has kept a lock too.
+  const kept = holders.filter(({ kind }) => trial.keeps.includes(kind));
+  await Promise.all(kept.map(async (holder) => {
+    await holder.finish();
+    await eventually(`${holder.name} passes on`, () => takeovers.has(holder), HANDOVER_MS_MAX, 50);
+  }));
+  for (const [{ name, token }, takeover] of takeovers) {
+    ok(takeover.token > token, `the token of ${name} went from ${token} to ${takeover.token}`);
+  }
+  return KINDS.filter((kind) => lost.some((holder) => holder.kind === kind));
+}
+
+function expectNone(holders: readonly Holder[], violation: string): void {
+  ok(holders.length === 0, holders.map(({ name }) => `${name} ${violation}`).join("\n"));
+}
