@@ -313,8 +313,8 @@ export class ClusterNode {
     await this.#until(() => this.canServe || this.#isStopping, WAIT_SLACK_MS);
     const forwarder = this.#forwarder;
     if (!forwarder?.status?.isServing || this.#isStopping || this.#missingProtection) return { client };
-    // Only the server can end an HTTP request's wait on time [I-17]. A native client has its own timer, and
-    // needs a tunnel more: if the active host's network is slow, it could otherwise not resume at any standby.
+    // Only the server can end an HTTP request's wait on time [I-17], whereas a native client has its own
+    // timer. With the short timeout, it could not resume at any standby while the active host is slow.
     const timeoutMs = kind === "tcp" ? CONNECT_TIMEOUT_MS : Math.max(endMs - clock.now(), POLL_MS);
     const upstream = await forwarder.connect(kind, client.remoteAddr.hostname, timeoutMs);
     return upstream ? { client, forwarder, upstream } : { client };

@@ -149,7 +149,7 @@ export async function interruptStore({ deployment, expectRefusal }: Scene, ms: n
   await Promise.all([interrupt(deployment.storeServices, "kill", ms), refusal]);
 }
 
-/** A new term would have to wait for the file server's grace period, so the active server must keep its own. */
+/** A new term would have to wait for the file server's grace period, so the term must not change. */
 export function restartFileServer(scene: Scene, ms: number): Promise<void> {
   return keepingRoles(scene.deployment, async () => {
     await interruptStore(scene, ms);

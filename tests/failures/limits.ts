@@ -37,7 +37,7 @@ export async function fill(deployment: Deployment): Promise<string> {
   } MB of values`;
 }
 
-/** Adds so many leases that their restore in the NFS guest outlasts the takeover delay. Returns a description. */
+/** Adds so many leases that their restore in the NFS guest outlasts the takeover delay. */
 export async function fillSlowHost(deployment: Deployment): Promise<string> {
   const { url } = await deployment.prepareActive();
   await using client = clientOf(deployment, [url], "app2");
