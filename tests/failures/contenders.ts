@@ -4,7 +4,7 @@
  * @module
  */
 import { setTimeout as sleep } from "node:timers/promises";
-import { type Client, createClient, LockError } from "../../client/mod.ts";
+import { type Client, createClient, type Lock, LockError } from "../../client/mod.ts";
 import { checkHistory, type Hold } from "../support/model/history.ts";
 import type { Deployment } from "./deployment.ts";
 import type { Holder } from "./holders.ts";
@@ -29,6 +29,8 @@ export class Contenders implements AsyncDisposable {
   /** Waits for the name of every holder. */
   readonly rival: Client;
   readonly takeovers = new Map<Holder, Takeover>();
+  /** Why requests for locks have failed. None of them limits its wait. */
+  readonly errors: LockError[] = [];
   /** One client for each server, which it prefers. */
   readonly #clients: readonly Client[];
   /** When each of those clients was granted a new name. */
@@ -46,7 +48,7 @@ export class Contenders implements AsyncDisposable {
     this.#grantsMs = this.#clients.map((client) => {
       const grantsMs: number[] = [];
       this.#repeat(async (signal) => {
-        const lock = await client.acquire(`${prefix}/${crypto.randomUUID()}`, { signal });
+        const lock = await this.#acquire(client, `${prefix}/${crypto.randomUUID()}`, signal);
         grantsMs.push(performance.now());
         await lock.release();
       });
@@ -59,7 +61,7 @@ export class Contenders implements AsyncDisposable {
   waitFor(holder: Holder): void {
     this.#repeat(async (signal) => {
       if (this.takeovers.has(holder)) return;
-      const { token } = await this.rival.acquire(holder.name, { signal });
+      const { token } = await this.#acquire(this.rival, holder.name, signal);
       this.takeovers.set(holder, { atMs: performance.now(), token, wasWarned: holder.isWarned });
     });
   }
@@ -89,6 +91,15 @@ export class Contenders implements AsyncDisposable {
 
   async [Symbol.asyncDispose](): Promise<void> {
     await this.stop();
+  }
+
+  async #acquire(client: Client, name: string, signal: AbortSignal): Promise<Lock> {
+    try {
+      return await client.acquire(name, { signal });
+    } catch (error) {
+      if (error instanceof LockError && !signal.aborted) this.errors.push(error);
+      throw error;
+    }
   }
 
   /** Two servers that both believe they are active would each grant this name. */

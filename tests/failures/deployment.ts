@@ -97,8 +97,8 @@ export async function repairAt(lab: Lab, { name }: LabHost, options: string): Pr
 
 /** Returns a script that fills the file system of `directory` to its last block, with files in `filler/`. */
 export function fillScript(directory: string): string {
-  return `mkdir ${directory}/filler
-    for size in 1G 256M 64M 16M 4M 1M 256K 64K 16K 4K; do
-      for n in 1 2 3 4 5 6; do fallocate -l $size ${directory}/filler/$size-$n 2>/dev/null || break; done
-    done`;
+  return `mkdir -p ${directory}/filler
+    for size in 256M 16M 1M 64K 4K; do
+      while fallocate -l $size "$(mktemp -p ${directory}/filler)"; do :; done
+    done 2>/dev/null`;
 }

@@ -19,7 +19,7 @@ export const LONG_MS = 33_000;
 /** The time that a daemon may take from its start until it serves. */
 const STARTUP_MS = 1_000;
 /** A slow host has given up its roles after this time. */
-const RELIEF_MS = 23_000;
+const HANDOVER_MS = 23_000;
 const TAKEOVER_MS_MAX = 120_000;
 
 export async function dropPackets(ports: readonly Port[], ms: number): Promise<void> {
@@ -89,15 +89,6 @@ export async function untilCheckPasses(deployment: Deployment): Promise<void> {
   );
 }
 
-/** Checks that no daemon takes over, and that no daemon moves etcd's leadership, during a fault. */
-export async function keepingRoles({ servers }: Deployment, fault: () => Promise<void>): Promise<void> {
-  const countChanges = async (server: Server) =>
-    (await server.log()).match(/"(cluster\.active|etcd\.leader_moved)"/g)?.length ?? 0;
-  const before = await Promise.all(servers.map(countChanges));
-  await fault();
-  deepEqual(await Promise.all(servers.map(countChanges)), before, "the role changes of each server");
-}
-
 type Slowdown = (space: NetNamespace) => AsyncDisposable;
 
 function clusterOf({ lab }: Deployment): ClusterLab {
@@ -110,7 +101,7 @@ export async function slowActiveHost({ deployment, active }: Scene, part: string
   const { hosts } = clusterOf(deployment);
   const slow = hosts[deployment.servers.indexOf(active)]!;
   await using _fault = slowDown(slow.space);
-  await sleep(RELIEF_MS);
+  await sleep(HANDOVER_MS);
   const status = await hosts.find((host) => host !== slow)!.must("distrilock status -o json");
   const { problems, servers, etcdMembers }: Health = JSON.parse(status).health;
   const isAboutSlowHost = (text: string) => text.includes(slow.name) || text.includes(`${slow.space.host}:`);
@@ -118,28 +109,30 @@ export async function slowActiveHost({ deployment, active }: Scene, part: string
   deepEqual(problems.filter((text) => !isAboutSlowHost(text)), []);
   equal(servers.find(({ name }) => name === slow.name)?.role, "standby");
   ok(!isAboutSlowHost(etcdMembers.find(({ role }) => role === "leader")!.name));
-  await sleep(LONG_MS - RELIEF_MS);
+  await sleep(LONG_MS - HANDOVER_MS);
 }
 
-/** Slows every host down, and checks that no role moves, either then or when the hosts recover. */
-export function slowAllHosts({ deployment }: Scene, slowDown: Slowdown): Promise<void> {
-  return keepingRoles(deployment, async () => {
-    {
-      await using faults = new AsyncDisposableStack();
-      for (const { space } of clusterOf(deployment).hosts) faults.use(slowDown(space));
-      await sleep(20_000);
-    }
-    await sleep(5_000);
-  });
+/** Slows every host down, and checks that etcd's leader stays, both then and when the hosts recover. */
+export async function slowAllHosts({ deployment }: Scene, slowDown: Slowdown): Promise<void> {
+  const countMoves = async (server: Server) => (await server.log()).split('"etcd.leader_moved"').length;
+  const before = await Promise.all(deployment.servers.map(countMoves));
+  {
+    await using faults = new AsyncDisposableStack();
+    for (const { space } of clusterOf(deployment).hosts) faults.use(slowDown(space));
+    await sleep(20_000);
+  }
+  await sleep(5_000);
+  deepEqual(await Promise.all(deployment.servers.map(countMoves)), before, "etcd's leadership has moved");
 }
 
-export function fillDisk({ deployment, expectRefusal }: Scene): Promise<void> {
-  return keepingRoles(deployment, async () => {
-    const free = await deployment.fillDisk!();
-    await sleep(LONG_MS);
-    await expectRefusal(["STORE_UNAVAILABLE"]);
-    await free();
-  });
+export async function fillDisk({ deployment, expectRefusal }: Scene): Promise<void> {
+  const free = await deployment.fillDisk!();
+  // The history frees some space when its writes fail, which a runaway process would take too.
+  for (const endMs = performance.now() + LONG_MS; performance.now() < endMs; await sleep(3_000)) {
+    await deployment.fillDisk!();
+  }
+  await expectRefusal(["STORE_UNAVAILABLE"]);
+  await free();
 }
 
 /** Kills etcd's majority or the file server, and checks that requests end meanwhile. */
@@ -149,22 +142,14 @@ export async function interruptStore({ deployment, expectRefusal }: Scene, ms: n
   await Promise.all([interrupt(deployment.storeServices, "kill", ms), refusal]);
 }
 
-/** A new term would have to wait for the file server's grace period, so the term must not change. */
-export function restartFileServer(scene: Scene, ms: number): Promise<void> {
-  return keepingRoles(scene.deployment, async () => {
-    await interruptStore(scene, ms);
-    const endMs = performance.now();
-    await eventually("grants resume", () => scene.hasResumed(endMs), 60_000, 50);
-  });
-}
-
 /** Damages the journal of a server that has crashed, and checks that the server refuses it until a repair. */
-export async function damageJournal({ deployment, active }: Scene): Promise<void> {
+export async function damageJournal({ deployment, active, expectRefusal }: Scene): Promise<void> {
   await Promise.all(deployment.servers.map((server) => server.kill()));
   await deployment.damageJournal!();
   await active.start();
   await eventually("the damage is reported", async () => /is damaged/.test(await active.log()), 30_000, 500);
   match(await active.log(), /distrilock repair/);
+  await expectRefusal(["UNREACHABLE"]);
   await deployment.repair("");
 }
 

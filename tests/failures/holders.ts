@@ -19,6 +19,8 @@ export type Kind = typeof KINDS[number];
 /** A lease survives half of its TTL, so with this one it must survive as much as a lock. */
 export const LEASE_TTL_MS = 40_000;
 const RENEW_EVERY_MS = Math.round(LEASE_TTL_MS / 3);
+/** What is left of a lease when a fault begins. */
+export const LEASE_LEFT_MS = LEASE_TTL_MS - RENEW_EVERY_MS;
 /** How soon an application repeats a renewal that has failed. */
 const RETRY_MS = 500;
 const TIMEOUT_MS = 60_000;
@@ -73,7 +75,7 @@ class LeaseHolder implements Holder {
 
   /** Leaves the lease as it is just before a renewal, which is the worst time for an outage. */
   async age(): Promise<void> {
-    equal(await this.#renew(LEASE_TTL_MS - RENEW_EVERY_MS), true, `${this.name} is renewed`);
+    equal(await this.#renew(LEASE_LEFT_MS), true, `${this.name} is renewed`);
   }
 
   startRenewing(): void {
@@ -158,13 +160,12 @@ export class Applications extends AsyncDisposableStack {
     for (const lease of this.#leases) lease.startRenewing();
   }
 
-  freeze(): void {
-    this.#signal("SIGSTOP");
+  async freeze(ms: number): Promise<void> {
+    const pids = this.#signal("SIGSTOP");
     this.#state = "frozen";
-  }
-
-  thaw(): void {
-    this.#signal("SIGCONT");
+    await sleep(ms);
+    // Listing the processes again would prolong the freeze.
+    for (const pid of pids) sendSignal(pid, "SIGCONT");
     this.#state = "running";
   }
 
@@ -181,10 +182,11 @@ export class Applications extends AsyncDisposableStack {
     return this.disposeAsync();
   }
 
-  #signal(signal: Deno.Signal): void {
-    for (const pid of processesIn(this.#space)) {
-      if (!this.#systemPids.has(pid)) sendSignal(pid, signal);
-    }
+  /** Returns the processes that it has signalled. */
+  #signal(signal: Deno.Signal): number[] {
+    const pids = processesIn(this.#space).filter((pid) => !this.#systemPids.has(pid));
+    for (const pid of pids) sendSignal(pid, signal);
+    return pids;
   }
 
   /** Resolves to a call's response, or to undefined if the driver is killed first. */

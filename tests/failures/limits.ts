@@ -3,6 +3,7 @@
  *
  * @module
  */
+import { equal } from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Client, LockError } from "../../client/mod.ts";
 import { VALUE_BYTES_MAX, WORD_BYTES_MAX } from "../../client/protocol/limits.ts";
@@ -85,8 +86,8 @@ export async function longestBlockMs(
   let longestMs = 0;
   while (!isDone()) {
     const sentMs = performance.now();
-    // A server that is starting refuses the connection.
-    await fetch(`${origin}/livez`, { client }).then((response) => response.text(), () => {});
+    const response = await fetch(`${origin}/livez`, { client });
+    equal(response.status, 200, await response.text());
     longestMs = Math.max(longestMs, performance.now() - sentMs);
     await sleep(20);
   }

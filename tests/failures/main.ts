@@ -1,5 +1,5 @@
 /**
- * Runs the table of failures in `docs/guarantees.md` on real hosts. See `docs/internals/testing.md`.
+ * Runs the table of failures in `docs/guarantees.md` on real hosts. See `docs/internals/failures.md`.
  *
  * @module
  */
@@ -91,7 +91,7 @@ let logDirectory: string | undefined;
 function trialsOn(store: Store, { areAlone }: { readonly areAlone: boolean }): Trial[] {
   return ROWS.flatMap(({ trials }) => trials).filter((trial) =>
     (trial.runsAlone ?? false) === areAlone && filter.test(trial.title) &&
-    (isQuick ? trial.quick : trial.stores)?.includes(store)
+    (isQuick ? trial.quickStores : trial.stores)?.includes(store)
   );
 }
 

@@ -17,11 +17,9 @@ import {
   freeze,
   interrupt,
   interruptStore,
-  keepingRoles,
   LONG_MS,
   loseHost,
   restartEach,
-  restartFileServer,
   separateFromStore,
   slowActiveHost,
   slowAllHosts,
@@ -43,14 +41,22 @@ export interface Row {
 
 const LOCAL: readonly Store[] = ["single", "standby"];
 const MANAGED: readonly Store[] = ["managed-etcd"];
-/** The stores whose connections are not the daemon's to renew. */
-const FOREIGN: readonly Store[] = ["external-etcd", "nfs"];
+/** The stores that run outside the daemons, which therefore cannot renew their stalled connections. */
+const EXTERNAL: readonly Store[] = ["external-etcd", "nfs"];
 const ETCD: readonly Store[] = ["managed-etcd", "external-etcd"];
-const DISTRIBUTED = [...MANAGED, ...FOREIGN];
+const DISTRIBUTED = [...MANAGED, ...EXTERNAL];
 const WITH_STANDBY: readonly Store[] = ["standby", ...DISTRIBUTED];
 const ALL = [...LOCAL, ...DISTRIBUTED];
 
-/** Returns a trial for each length of an interruption, in seconds. Its holders survive what is promised. */
+/** What every failover must do. The bound is generous, because the stores share the machine. */
+const FAILOVER = { keeps: KINDS, takeovers: 1, pauseMs: { max: 8_000 } };
+/** What every repair must do. */
+const RECOVERY = { keeps: [], loses: KINDS, pauseMs: { min: 59_000, max: 80_000 } };
+
+/**
+ * Returns a trial for each length of an interruption, in seconds. By default, its holders survive what is
+ * promised, and its contenders notice it. A watchdog may end a long freeze early.
+ */
 function lasting(
   lengths: readonly number[],
   title: string,
@@ -59,7 +65,8 @@ function lasting(
 ): Trial[] {
   return lengths.map((seconds) => {
     const ms = seconds * 1_000;
-    return { title: `${title} for ${seconds} s`, stores, keeps: survivorsOf(ms), ...define(ms) };
+    const pauseMs = { min: Math.min(ms - 1_500, 14_000) };
+    return { title: `${title} for ${seconds} s`, stores, keeps: survivorsOf(ms), pauseMs, ...define(ms) };
   });
 }
 
@@ -91,16 +98,15 @@ const CLIENT_ROWS: readonly Row[] = [
     trials: [
       ...lasting([8, 20, LONG], "the clients' packets are dropped", ALL, (ms) => ({
         holdersAre: "cut off",
-        quick: ms === LONG_MS ? ["single"] : [],
+        pauseMs: {},
+        loses: ms > 15_000 ? ["leader"] : [],
+        quickStores: ms === LONG_MS ? ["single"] : [],
         inject: ({ deployment }) => dropPackets([deployment.lab.host("app1").space], ms),
       })),
       ...lasting([8, 20, LONG], "the clients are frozen", ALL, (ms) => ({
         holdersAre: "frozen",
-        async inject({ applications }) {
-          applications.freeze();
-          await sleep(ms);
-          applications.thaw();
-        },
+        pauseMs: {},
+        inject: ({ applications }) => applications.freeze(ms),
       })),
     ],
   },
@@ -116,7 +122,7 @@ const SERVER_ROWS: readonly Row[] = [
         inject: ({ active }) => interrupt([active], "kill", ms),
       })),
       ...lasting([20], "the server is stopped", ["single"], (ms) => ({
-        quick: ["single"],
+        quickStores: ["single"],
         inject: ({ active }) => interrupt([active], "stop", ms),
       })),
     ],
@@ -130,20 +136,22 @@ const SERVER_ROWS: readonly Row[] = [
         title: "each server is restarted",
         stores: WITH_STANDBY,
         keeps: KINDS,
-        quick: DISTRIBUTED,
+        pauseMs: FAILOVER.pauseMs,
+        quickStores: DISTRIBUTED,
         inject: restartEach,
       },
       {
         title: "the active server is killed",
         stores: WITH_STANDBY,
-        keeps: KINDS,
-        quick: ["standby"],
+        ...FAILOVER,
+        quickStores: ["standby"],
         inject: ({ active }) => interrupt([active], "kill", 16_000),
       },
     ],
   },
   {
-    failure: "The active server crashes at the default limits of locks and data",
+    failure:
+      "The active server crashes at the default limits of locks and data (on NFS, tested with 10,000 leases)",
     heldLocks: "Kept. A leader may lose its term. Raise `grace` if your servers are slower.",
     newRequests: "Pause for {pause}.",
     trials: [
@@ -151,6 +159,7 @@ const SERVER_ROWS: readonly Row[] = [
         title: "the active server is killed at its limits",
         stores: [...LOCAL, ...ETCD],
         keeps: ALL_BUT_LEADERS,
+        takeovers: 1,
         runsAlone: true,
         prepare: async (deployment, note) => note(await fill(deployment)),
         inject: takeOver,
@@ -159,6 +168,9 @@ const SERVER_ROWS: readonly Row[] = [
         title: "the active server is killed, and its successor is slow to restore",
         stores: ["nfs"],
         keeps: ALL_BUT_LEADERS,
+        takeovers: 1,
+        // The takeover delay is 3 s.
+        pauseMs: { min: 3_000 },
         runsAlone: true,
         isUntimed: true,
         prepare: async (deployment, note) => note(await fillSlowHost(deployment)),
@@ -176,27 +188,27 @@ const SERVER_ROWS: readonly Row[] = [
       {
         title: "the active host is lost",
         stores: DISTRIBUTED,
-        keeps: KINDS,
-        quick: DISTRIBUTED,
+        ...FAILOVER,
+        quickStores: DISTRIBUTED,
         inject: ({ active }) => loseHost(active),
       },
       {
         title: "the active server is frozen",
         stores: DISTRIBUTED,
-        keeps: KINDS,
+        ...FAILOVER,
         inject: ({ active }) => freeze(active, LONG_MS),
       },
       {
         title: "the active host's packets are dropped",
         stores: DISTRIBUTED,
-        keeps: KINDS,
+        ...FAILOVER,
         prepare: untilBackoffEnds,
         inject: ({ active }) => dropPackets([active.port], LONG_MS),
       },
       {
         title: "the active host cannot reach the store",
         stores: DISTRIBUTED,
-        keeps: KINDS,
+        ...FAILOVER,
         prepare: untilBackoffEnds,
         inject: separateFromStore,
       },
@@ -207,7 +219,7 @@ const SERVER_ROWS: readonly Row[] = [
     heldLocks: "Kept for 20 s. Then holders are warned.",
     newRequests: "Wait until it thaws or dies.",
     trials: lasting([8, 20, LONG], "the active server is frozen", LOCAL, (ms) => ({
-      ...ms === 20_000 && { quick: ["standby"] },
+      ...ms === 20_000 && { quickStores: ["standby"] },
       inject: ({ active }) => freeze(active, ms),
     })),
   },
@@ -219,14 +231,16 @@ const SERVER_ROWS: readonly Row[] = [
       {
         title: "a standby is frozen",
         stores: ["standby"],
-        keeps: KINDS,
-        inject: ({ deployment, standby }) => keepingRoles(deployment, () => freeze(standby, LONG_MS)),
+        ...FAILOVER,
+        takeovers: 0,
+        inject: ({ standby }) => freeze(standby, LONG_MS),
       },
       {
         title: "a standby's host is lost",
         stores: DISTRIBUTED,
-        keeps: KINDS,
-        inject: ({ deployment, standby }) => keepingRoles(deployment, () => loseHost(standby)),
+        ...FAILOVER,
+        takeovers: 0,
+        inject: ({ standby }) => loseHost(standby),
       },
     ],
   },
@@ -253,6 +267,7 @@ const SERVER_ROWS: readonly Row[] = [
         title: "all hosts have slow disks",
         stores: MANAGED,
         keeps: ALL_BUT_LEADERS,
+        takeovers: 0,
         isUntimed: true,
         inject: (scene) => slowAllHosts(scene, (space) => slowDisk(space, 700)),
       },
@@ -260,7 +275,8 @@ const SERVER_ROWS: readonly Row[] = [
         title: "all hosts have slow networks",
         stores: MANAGED,
         keeps: ALL_BUT_LEADERS,
-        quick: MANAGED,
+        quickStores: MANAGED,
+        takeovers: 0,
         isUntimed: true,
         inject: (scene) => slowAllHosts(scene, (space) => slowNetwork(space, 300)),
       },
@@ -275,7 +291,7 @@ const STORE_ROWS: readonly Row[] = [
     newRequests: "Resume within {resume} of its end.",
     trials: lasting([5, 8, 12, 14, 20, 27], "all packets are dropped", [...LOCAL, ...MANAGED], (ms) => ({
       ...ms <= 20_000 && { resumesWithinMs: 5_000 },
-      ...ms === 20_000 && { quick: MANAGED },
+      ...ms === 20_000 && { quickStores: MANAGED },
       inject: ({ deployment }) => dropPackets(allPorts(deployment), ms),
     })),
   },
@@ -285,12 +301,12 @@ const STORE_ROWS: readonly Row[] = [
       "[NFS](deployment/nfs.md#configure-the-file-server), and for 12 s without them. A leader may lose its term.",
     newRequests: "With the settings, resume within {resume} of its end.",
     trials: [
-      ...lasting([8, 12, 15, 20], "all packets are dropped", FOREIGN, (ms) => ({
+      ...lasting([8, 12, 15, 20], "all packets are dropped", EXTERNAL, (ms) => ({
         keeps: ALL_BUT_LEADERS,
-        quick: ms === 20_000 ? FOREIGN : [],
+        quickStores: ms === 20_000 ? EXTERNAL : [],
         inject: ({ deployment }) => dropPackets(allPorts(deployment), ms),
       })),
-      ...lasting([12, 20], "without the settings, all packets are dropped", FOREIGN, (ms) => ({
+      ...lasting([12, 20], "without the settings, all packets are dropped", EXTERNAL, (ms) => ({
         keeps: ms <= 12_000 ? survivorsOf(ms) : [],
         isUntimed: true,
         prepare: (deployment) => deployment.useSystemDefaults!(),
@@ -304,16 +320,24 @@ const STORE_ROWS: readonly Row[] = [
     newRequests: "Fail with `STORE_UNAVAILABLE` or `UNREACHABLE` when their wait ends.",
     trials: [
       ...lasting(
-        [8, 20, LONG],
+        [5, 20, LONG],
         "two members are down",
         ETCD,
-        (ms) => ({ inject: (scene) => interruptStore(scene, ms) }),
+        (ms) => ({
+          mayRefuse: true,
+          inject: (scene) => interruptStore(scene, ms),
+        }),
       ),
       ...lasting(
-        [8, 20, LONG],
+        [5, 20, LONG],
         "the file server is down",
         ["nfs"],
-        (ms) => ({ inject: (scene) => restartFileServer(scene, ms) }),
+        (ms) => ({
+          // A new term would have to wait for the file server's grace period.
+          takeovers: 0,
+          mayRefuse: true,
+          inject: (scene) => interruptStore(scene, ms),
+        }),
       ),
     ],
   },
@@ -326,6 +350,8 @@ const STORE_ROWS: readonly Row[] = [
       title: "the disk is full",
       stores: [...LOCAL, "nfs"],
       keeps: ["lock", "job"],
+      takeovers: 0,
+      mayRefuse: true,
       inject: fillDisk,
     }],
   },
@@ -344,7 +370,7 @@ const STORE_ROWS: readonly Row[] = [
     trials: [{
       title: "the journal is damaged",
       stores: LOCAL,
-      keeps: [],
+      ...RECOVERY,
       inject: damageJournal,
     }],
   },
@@ -355,7 +381,7 @@ const STORE_ROWS: readonly Row[] = [
     trials: [{
       title: "an operator reports a rollback",
       stores: ALL,
-      keeps: [],
+      ...RECOVERY,
       inject: ({ deployment }) => deployment.repair("--rolled-back"),
     }],
   },

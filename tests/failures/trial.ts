@@ -3,13 +3,13 @@
  *
  * @module
  */
-import { deepEqual, ok, rejects } from "node:assert/strict";
+import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { ErrorCode, LockError } from "../../client/mod.ts";
 import { eventually } from "../support/eventually.ts";
 import { Contenders } from "./contenders.ts";
 import type { Deployment, Server, Store, Undo } from "./deployment.ts";
-import { Applications, type Holder, type Kind, KINDS, LEASE_TTL_MS } from "./holders.ts";
+import { Applications, type Holder, type Kind, KINDS, LEASE_LEFT_MS, LEASE_TTL_MS } from "./holders.ts";
 
 /** The longest interruption that each kind of holder is promised to survive, with default options. */
 export const SURVIVED_MS: Readonly<Record<Kind, number>> = {
@@ -19,11 +19,19 @@ export const SURVIVED_MS: Readonly<Record<Kind, number>> = {
   job: 20_000,
 };
 
-/** How long a holder that has fallen silent keeps its lock at most. */
-const FREED_MS = { lock: 30_000, leader: 15_000, lease: LEASE_TTL_MS, job: 30_000 };
+/**
+ * The earliest and latest time at which a silent holder's lock is freed. The server counts from the last ping
+ * or renewal before the fault. A lease's holder knows its own deadline, which is checked like a warning.
+ */
+const FREED_MS: Readonly<Record<Kind, readonly [number, number]>> = {
+  lock: [26_000, 30_000],
+  leader: [12_000, 15_000],
+  lease: [0, LEASE_LEFT_MS],
+  job: [26_000, 30_000],
+};
 /** An allowance for a busy machine, on top of a promised time. */
 const SLACK_MS = 2_000;
-/** The time in which a fault begins. */
+/** Faults on hosts take a moment to begin, and no renewal may slip in before them. */
 const RENEWAL_DELAY_MS = 1_000;
 /** Longer than any pause, including the one after a repair. */
 const RESUME_MS_MAX = 120_000;
@@ -54,6 +62,14 @@ export interface Trial {
    * holder gets no warning, and a frozen one gets it when it thaws.
    */
   readonly holdersAre?: "dead" | "frozen" | "cut off";
+  /** The kinds of holder that must lose their locks. */
+  readonly loses?: readonly Kind[];
+  /** The bounds of the pause. The lower one shows that the fault has had its effect. */
+  readonly pauseMs?: { readonly min?: number; readonly max?: number };
+  /** How many times a server must become active. */
+  readonly takeovers?: number;
+  /** Whether requests may fail, although they could wait and no lock is lost. */
+  readonly mayRefuse?: boolean;
   /** How soon after the fault has ended grants must resume. */
   readonly resumesWithinMs?: number;
   /** Whether the row's figures leave this trial out. */
@@ -61,7 +77,7 @@ export interface Trial {
   /** Whether the trial needs all CPUs, and a deployment of its own. */
   readonly runsAlone?: boolean;
   /** The stores on which `--quick` runs this trial. */
-  readonly quick?: readonly Store[];
+  readonly quickStores?: readonly Store[];
   /** Runs before the holders start. */
   prepare?(deployment: Deployment, note: Scene["note"]): Promise<Undo | void>;
   /** Causes the fault, and resolves when it has ended. */
@@ -100,6 +116,7 @@ export async function runTrial(trial: Trial, deployment: Deployment): Promise<Re
   const contenders = resources.use(new Contenders(deployment, prefix));
   for (const holder of applications.holders) contenders.waitFor(holder);
   await eventually("the contenders run", () => contenders.resumedAfterMs(0), RESUME_MS_MAX);
+  const termsBefore = await countTerms(deployment);
   await applications.ageLeases();
 
   const startMs = performance.now();
@@ -112,7 +129,6 @@ export async function runTrial(trial: Trial, deployment: Deployment): Promise<Re
     hasResumed: (sinceMs) => contenders.resumedAfterMs(sinceMs) !== undefined,
     note,
   });
-  // Faults on hosts take a moment to begin, and a renewal must not slip in before them.
   await Promise.all([fault, sleep(RENEWAL_DELAY_MS).then(() => applications.startRenewing())]);
   const endMs = performance.now();
 
@@ -129,8 +145,34 @@ export async function runTrial(trial: Trial, deployment: Deployment): Promise<Re
   const pauseMs = contenders.longestPauseMs(startMs);
   const lost = await judge(trial, applications.holders, contenders);
   deepEqual(await contenders.stop(), [], "the contenders' turns");
+  const result = { pauseMs, resumeMs, lost, notes };
+  checkRequests(trial, result, contenders.errors);
+  if (trial.takeovers !== undefined) {
+    const takeovers = await countTerms(deployment) - termsBefore;
+    equal(takeovers, trial.takeovers, `there were ${takeovers} takeovers instead of ${trial.takeovers}`);
+  }
+  return result;
+}
+
+async function countTerms({ servers }: Deployment): Promise<number> {
+  const logs = await Promise.all(servers.map((server) => server.log()));
+  return logs.join().match(/"cluster\.active"/g)?.length ?? 0;
+}
+
+/** Checks what the table says about new requests. */
+function checkRequests(trial: Trial, { pauseMs, resumeMs }: Result, errors: readonly LockError[]): void {
+  const { min = 0, max = Infinity } = trial.pauseMs ?? {};
+  ok(
+    pauseMs >= min && pauseMs <= max,
+    `grants paused for ${Math.round(pauseMs)} ms, not ${min} to ${max} ms`,
+  );
   ok(resumeMs <= (trial.resumesWithinMs ?? Infinity), `grants resumed after ${Math.round(resumeMs)} ms`);
-  return { pauseMs, resumeMs, lost, notes };
+  if (trial.keeps.includes("lock") && !trial.mayRefuse) {
+    ok(
+      errors.length === 0,
+      `a request has failed instead of waiting: ${errors[0]?.code}: ${errors[0]?.message}`,
+    );
+  }
 }
 
 function untilHealthy({ lab, servers, balancer }: Deployment): Promise<void> {
@@ -179,10 +221,11 @@ async function expectFreed(
   const silentMs = performance.now() - silentSinceMs;
   for (const holder of holders) {
     const { kind, name } = holder;
-    if (!takeovers.has(holder) && silentMs < FREED_MS[kind] + SLACK_MS) continue;
+    const [earliestMs, latestMs] = FREED_MS[kind];
+    if (!takeovers.has(holder) && silentMs < latestMs + SLACK_MS) continue;
     const heldMs = Math.round((takeovers.get(holder)?.atMs ?? Infinity) - silentSinceMs);
     ok(
-      heldMs > SURVIVED_MS[kind] && heldMs < FREED_MS[kind] + SLACK_MS,
+      heldMs > earliestMs && heldMs < latestMs + SLACK_MS,
       `${name} was freed after ${heldMs} ms`,
     );
     if (holdersAre === "frozen") await eventually(`${name} is warned`, () => holder.isWarned, SLACK_MS);
@@ -191,12 +234,15 @@ async function expectFreed(
 
 /** Has each holder that still has its lock release it. Returns the kinds that lost their locks. */
 async function judge(trial: Trial, holders: readonly Holder[], { takeovers }: Contenders): Promise<Kind[]> {
-  const canBeWarned = trial.holdersAre !== "dead" && trial.holdersAre !== "frozen";
+  const isRunning = trial.holdersAre !== "dead" && trial.holdersAre !== "frozen";
+  const canBeWarned = ({ kind }: Holder) => isRunning || kind === "lease";
   const lost = holders.filter((holder) => holder.isWarned || takeovers.has(holder));
-  const unwarned = lost.filter((holder) => canBeWarned && takeovers.get(holder)?.wasWarned === false);
+  const unwarned = lost.filter((holder) => canBeWarned(holder) && takeovers.get(holder)?.wasWarned === false);
   expectNone(unwarned, "passed on before the holder was warned");
   const promised = lost.filter(({ kind }) => trial.keeps.includes(kind));
   expectNone(promised, "should have been kept, but was lost");
+  const survivors = holders.filter((holder) => trial.loses?.includes(holder.kind) && !lost.includes(holder));
+  expectNone(survivors, "should have been lost");
 
   // Only a confirmed release shows that the server has kept a lock too.
   const kept = holders.filter(({ kind }) => trial.keeps.includes(kind));
