@@ -31,6 +31,11 @@ import { IS_WINDOWS } from "./windows.ts";
 /** Bounds on the interval between lock checks. */
 const CHECK_MS_MIN = 20;
 const CHECK_MS_MAX = 60_000;
+/**
+ * The interval between checks, as a fraction of the time left. The watchdog learns of a renewal only at the
+ * next check, so the interval is deducted from the time for which the CLI can be frozen.
+ */
+const CHECK_FRACTION = 1 / 20;
 /** Poll interval while waiting for the process tree to exit. */
 const POLL_MS = 20;
 /** How long to retry SIGKILL. Processes in uninterruptible sleep or owned by another user survive it. */
@@ -70,6 +75,8 @@ export class Supervisor {
   readonly #heldUntilMs: number;
   /** The lock's expiry time as of the last check. `-Infinity` if the lock was lost before the first check. */
   #expiryMs = -Infinity;
+  /** The expiry time from which the watchdog's deadline follows. */
+  #fedExpiryMs = -Infinity;
   #killDeadlineMs = Infinity;
   #disarm = () => {};
   #disarmKill = () => {};
@@ -111,10 +118,15 @@ export class Supervisor {
     const leftMs = this.#expiryMs - nowMs - leadMs;
     if (leftMs <= 0) return this.#terminate(this.#expiryReason(), this.#isMaxHoldNext);
     if (leftMs === Infinity) return;
-    watchdog.feed(leftMs + (leadMs - killAfterMs) * WATCHDOG_FRACTION);
-    const nextMs = Math.min(leftMs, Math.max(leftMs / 2, CHECK_MS_MIN), CHECK_MS_MAX);
-    // If the CLI stalled after reading `nowMs`, the watchdog's deadline is too late. Recheck immediately.
-    this.#disarm = clock.after(clock.now() > nowMs + CHECK_MS_MIN ? 0 : nextMs, () => this.check());
+    if (Math.abs(this.#expiryMs - this.#fedExpiryMs) > CHECK_MS_MIN) {
+      this.#fedExpiryMs = this.#expiryMs;
+      watchdog.feed(leftMs + (leadMs - killAfterMs) * WATCHDOG_FRACTION);
+    }
+    // If the CLI stalled after reading `nowMs`, the watchdog's deadline is too late. Feed it again at once.
+    const hasStalled = clock.now() > nowMs + CHECK_MS_MIN;
+    if (hasStalled) this.#fedExpiryMs = -Infinity;
+    const nextMs = Math.min(leftMs, Math.max(leftMs * CHECK_FRACTION, CHECK_MS_MIN), CHECK_MS_MAX);
+    this.#disarm = clock.after(hasStalled ? 0 : nextMs, () => this.check());
   }
 
   /** Stops monitoring after the command exits. A termination in progress still kills remaining processes. */

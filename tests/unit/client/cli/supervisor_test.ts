@@ -251,3 +251,15 @@ Deno.test("[I-13] Supervisor feeds the watchdog again after a stall within a che
   await clock.advance(0);
   deepEqual(actions, ["3000 feed 4875", "3000 feed 1875"]);
 });
+
+Deno.test("the watchdog learns of each renewal soon, so a frozen CLI keeps its lock as long as promised", async () => {
+  const { clock, actions, renew } = setUp({ lifeMs: 28_500 });
+  for (let nowMs = 0; nowMs < 60_000; nowMs += 100) {
+    if (nowMs % 3_000 === 0) renew();
+    await clock.advance(100);
+    const [atMs, , ms] = actions.at(-1)!.split(" ").map(Number);
+    const survivedMs = atMs! + ms! - clock.now();
+    ok(survivedMs > 28_500 - LEAD_MS - 3_000 - 1_500, `a freeze at ${nowMs} ms may last ${survivedMs} ms`);
+  }
+  ok(actions.length <= 21, `each feed starts two processes, and there were ${actions.length}`);
+});
