@@ -43,6 +43,8 @@ const CHUNK_BYTES_MAX = 512 * 1_024;
 const SNAPSHOT_WEIGHT_MIN = 2 * 2 ** 20;
 /** The first timeout of a transaction. etcd drops proposals silently when its leader changes. */
 const TIMEOUT_MS_MIN = 500;
+/** etcd elects a leader within this time. If timeouts go on for longer, it is probably slow instead. */
+const ELECTION_MS = 2_500;
 const RETRY_PAUSE_MS = 50;
 const FULL_PAUSE_MS = 200;
 
@@ -366,7 +368,12 @@ export class EtcdJournal implements JournalSink {
       if (this.#end) return "failed";
       this.#failure = error.reason;
       log.warn("etcd.call_failed", { error: error.message });
-      if (clock.now() - sentMs >= this.#timeoutMs) this.#timeoutMs *= 1.25;
+      // Each abandoned write adds to a slow disk's queue, so a timeout that kept growing gently would never
+      // catch up before the step-down.
+      const growth = clock.now() - this.#confirmedMs < ELECTION_MS ? 1.25 : 2;
+      // A timer can fire slightly early by this clock.
+      const hasTimedOut = clock.now() - sentMs >= 0.9 * this.#timeoutMs;
+      if (hasTimedOut) this.#timeoutMs *= growth;
       else await this.#pause(RETRY_PAUSE_MS);
       if (clock.now() >= this.#confirmedMs + stepDownMs) this.#finish("unconfirmed");
       return "failed";

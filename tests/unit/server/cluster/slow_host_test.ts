@@ -92,7 +92,8 @@ Deno.test("[P-161] no role moves if hosts slow down or recover within one sample
   await eventually("the slow daemon has handed over", () => !active.daemon.isActive);
 });
 
-Deno.test("[P-161] the active daemon keeps its term when the network suddenly slows down", async () => {
+/** Lets each transaction suddenly take `slowMs`, and checks that the active daemon keeps its term. */
+async function expectTermSurvives(slowMs: number, roundTripMs: number, flags: string[]): Promise<void> {
   await using cluster = new TestCluster();
   const calls = cluster.etcd.calls();
   let [latencyMs, slowCommits] = [0, 0];
@@ -106,13 +107,21 @@ Deno.test("[P-161] the active daemon keeps its term when the network suddenly sl
     },
   });
   const monitor = new FakeMonitor(SLOW);
-  await cluster.start({ monitor, flags: ["--cluster-validity=4s"] });
+  await cluster.start({ monitor, flags });
 
-  [latencyMs, monitor.roundTripMs] = [1_300, 600];
+  [latencyMs, monitor.roundTripMs] = [slowMs, roundTripMs];
   const hasSteppedDown = () => cluster.log.some(({ event }) => event === "cluster.stepped_down");
-  await eventually("two commits succeed", () => slowCommits >= 2 || hasSteppedDown());
+  await eventually("two commits succeed", () => slowCommits >= 2 || hasSteppedDown(), 20_000);
   latencyMs = 0;
   equal(hasSteppedDown(), false);
+}
+
+Deno.test("[P-161] the active daemon keeps its term when the network suddenly slows down", async () => {
+  await expectTermSurvives(1_300, 600, ["--cluster-validity=4s"]);
+});
+
+Deno.test("[P-161] a daemon keeps its term when the disks suddenly make each commit take 3 s", async () => {
+  await expectTermSurvives(3_000, 0, []);
 });
 
 Deno.test("[P-161] a slow standby still takes over if no fast daemon is left", async () => {
