@@ -53,6 +53,8 @@ type EventName = "lost" | "elected" | "entered";
 /** A response or an event. The operation determines which of the result fields are present. */
 export interface Message {
   readonly id: number;
+  /** When the driver printed it, in Unix milliseconds. */
+  readonly atMs: number;
   readonly event?: EventName;
   readonly error?: ErrorKind;
   readonly token: number;
@@ -71,7 +73,12 @@ export class Call {
   constructor(readonly id: number, readonly description: string) {}
 
   get isLost(): boolean {
-    return this.messages.some(({ event }) => event === "lost");
+    return this.lostAtMs !== undefined;
+  }
+
+  /** When the client told its application of the loss, in Unix milliseconds. */
+  get lostAtMs(): number | undefined {
+    return this.messages.find(({ event }) => event === "lost")?.atMs;
   }
 
   get isPending(): boolean {

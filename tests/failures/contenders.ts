@@ -14,7 +14,9 @@ const INTERVAL_MS = 100;
 
 /** The grant of a holder's name to the rival. */
 export interface Takeover {
+  /** A time of `performance.now()`. */
   readonly atMs: number;
+  readonly unixMs: number;
   readonly token: number;
   readonly wasWarned: boolean;
 }
@@ -62,7 +64,8 @@ export class Contenders implements AsyncDisposable {
     this.#repeat(async (signal) => {
       if (this.takeovers.has(holder)) return;
       const { token } = await this.#acquire(this.rival, holder.name, signal);
-      this.takeovers.set(holder, { atMs: performance.now(), token, wasWarned: holder.isWarned });
+      const times = { atMs: performance.now(), unixMs: Date.now() };
+      this.takeovers.set(holder, { ...times, token, wasWarned: holder.isWarned });
     });
   }
 

@@ -34,6 +34,8 @@ export interface Holder {
   readonly token: number;
   /** Whether the application knows that it must stop its work. For the CLI, whether its command is dead. */
   readonly isWarned: boolean;
+  /** When a library gave its warning, in Unix milliseconds. The news takes a moment to reach this process. */
+  readonly warnedAtMs?: number | undefined;
   /** Ends the work and releases the lock. Rejects if the client reports an error. */
   finish(): Promise<void>;
 }
@@ -209,6 +211,9 @@ export class Applications extends AsyncDisposableStack {
           token: block.token,
           get isWarned() {
             return block.isLost;
+          },
+          get warnedAtMs() {
+            return block.lostAtMs;
           },
           async finish() {
             driver.proceed(block);

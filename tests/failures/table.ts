@@ -320,7 +320,7 @@ const STORE_ROWS: readonly Row[] = [
     newRequests: "Fail with `STORE_UNAVAILABLE` or `UNREACHABLE` when their wait ends.",
     trials: [
       ...lasting(
-        [5, 20, LONG],
+        [8, 20, LONG],
         "two members are down",
         ETCD,
         (ms) => ({
@@ -329,7 +329,7 @@ const STORE_ROWS: readonly Row[] = [
         }),
       ),
       ...lasting(
-        [5, 20, LONG],
+        [8, 20, LONG],
         "the file server is down",
         ["nfs"],
         (ms) => ({

@@ -237,8 +237,11 @@ async function judge(trial: Trial, holders: readonly Holder[], { takeovers }: Co
   const isRunning = trial.holdersAre !== "dead" && trial.holdersAre !== "frozen";
   const canBeWarned = ({ kind }: Holder) => isRunning || kind === "lease";
   const lost = holders.filter((holder) => holder.isWarned || takeovers.has(holder));
-  const unwarned = lost.filter((holder) => canBeWarned(holder) && takeovers.get(holder)?.wasWarned === false);
-  expectNone(unwarned, "passed on before the holder was warned");
+  for (const [holder, { wasWarned, unixMs }] of takeovers) {
+    if (wasWarned || !canBeWarned(holder)) continue;
+    const lateMs = (holder.warnedAtMs ?? Infinity) - unixMs;
+    ok(lateMs < 0, `${holder.name} passed on ${lateMs} ms before the holder was warned`);
+  }
   const promised = lost.filter(({ kind }) => trial.keeps.includes(kind));
   expectNone(promised, "should have been kept, but was lost");
   const survivors = holders.filter((holder) => trial.loses?.includes(holder.kind) && !lost.includes(holder));

@@ -225,6 +225,7 @@ public final class JavaDriver {
 
   private static void print(long id, Map<String, ?> fields) {
     var message = Json.object("id", id);
+    message.put("atMs", System.currentTimeMillis());
     message.putAll(fields);
     System.out.println(Json.write(new StringBuilder(), message));
   }

@@ -2,6 +2,7 @@
 import asyncio
 import json
 import sys
+import time
 import urllib.request
 
 import distrilock
@@ -18,7 +19,7 @@ ERROR_KINDS = {
 
 
 def emit(id, **fields):
-    print(json.dumps({"id": id, **fields}), flush=True)
+    print(json.dumps({"id": id, "atMs": time.time_ns() // 1_000_000, **fields}), flush=True)
 
 
 def emit_error(id, error):

@@ -125,7 +125,7 @@ async function callCounter(method: string, url: string): Promise<number> {
 }
 
 function print(message: object): void {
-  console.log(JSON.stringify(message));
+  console.log(JSON.stringify({ ...message, atMs: Date.now() }));
 }
 
 function kindOf(error: unknown): ErrorKind {

@@ -30,6 +30,7 @@ type request struct {
 
 type response struct {
 	ID      int    `json:"id"`
+	AtMs    int64  `json:"atMs"`
 	Event   string `json:"event,omitempty"`
 	Error   string `json:"error,omitempty"`
 	Message string `json:"message,omitempty"`
@@ -247,6 +248,7 @@ func fetch(ctx context.Context, method, url string) (string, error) {
 func millis(ms int) time.Duration { return time.Duration(ms) * time.Millisecond }
 
 func emit(resp response, err error) {
+	resp.AtMs = time.Now().UnixMilli()
 	if err != nil {
 		resp.Error, resp.Message = kindOf(err), err.Error()
 	}
