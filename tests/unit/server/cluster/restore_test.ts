@@ -1,14 +1,16 @@
 // A takeover restores the journal completely before anything runs, however long that takes.
-import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "../../../../client/mod.ts";
 import type { HistoryStorage } from "../../../../server/history/entries.ts";
 import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
 import { SILENT_LOG } from "../../../../server/runtime/log.ts";
+import { Service } from "../../../../server/service.ts";
 import { Leases } from "../../../../server/session/leases.ts";
 import { Sessions } from "../../../../server/session/sessions.ts";
 import { LINK } from "../../../../server/store/election.ts";
+import { EtcdFault } from "../../../../server/store/etcd/calls.ts";
 import { Terms } from "../../../../server/store/etcd/terms.ts";
 import { EtcdJournal } from "../../../../server/store/etcd/journal.ts";
 import { decodeValue, encodeValue, type Head } from "../../../../server/store/etcd/keys.ts";
@@ -101,7 +103,9 @@ Deno.test("[I-23] leases are taken over in slices, and expire only once all of t
   await Promise.all(Array.from({ length: 2_100 }, (_, index) => client.lease(`${index}`, { ttl: "10m" })));
   await first.rest.acquire({ name: "report", ttl: 2_000 });
   const [{ finishRestore }, { restore }] = [Sessions.prototype, Leases.prototype];
+  const { open } = Service;
   cluster.defer(() => {
+    Service.open = open;
     Sessions.prototype.finishRestore = finishRestore;
     Leases.prototype.restore = restore;
   });
@@ -110,10 +114,19 @@ Deno.test("[I-23] leases are taken over in slices, and expire only once all of t
     table = this.store.table;
     finishRestore.call(this);
   };
+  // On NFS, a worker may report its work at any time.
+  let wake = () => {};
+  Service.open = (context, openStore, signal) =>
+    open.call(Service, context, (parts) => {
+      wake = parts.wake;
+      return openStore(parts);
+    }, signal);
   let countAfterPause: number | undefined;
   Leases.prototype.restore = function (pause) {
     return restore.call(this, async () => {
       if (countAfterPause === undefined) await sleep(2_500);
+      wake();
+      await sleep(0);
       countAfterPause ??= table!.lockCount;
       await pause();
     });
@@ -172,6 +185,20 @@ Deno.test("[I-23] a takeover reads a large journal in small pages", async () => 
 
   equal((await rest.acquire({ name: "doc/5999" })).value.text.length, 1_000);
   ok(Math.max(...pageSizes) < 2 ** 21, `${pageSizes}`);
+});
+
+Deno.test("a replay that fails leaves no unhandled rejection of the page that it has read ahead", async () => {
+  await using cluster = new TestCluster();
+  const { etcd } = cluster;
+  await append(etcd, valueRecords(3_000));
+  const terms = new Terms(etcd.calls(), KEYS);
+  const { stored } = await terms.read();
+  const pause = () => {
+    etcd.isDown = true;
+    return sleep(50);
+  };
+
+  await rejects(terms.replay(stored!, pause), EtcdFault);
 });
 
 Deno.test("[I-21] chunks that a deposed daemon has staged never become part of the journal", async () => {
