@@ -82,7 +82,7 @@ class Lock(BaseLock):
         taken = exit_handle(self)
         if failure is not None:
             await _run(release_quietly(taken))
-        elif not (taken and await _run(self._release_after_work())):
+        elif not taken or not await _run(self._release_after_work()):
             self.check()
 
     @property
@@ -218,7 +218,8 @@ class Client(BaseClient[Lock]):
             lock = await _run(self._enter(names, section, reentrant, within, **options))
             yield lock
             section.exit()
-            if not (section.taken and await _run(lock._release_after_work())) and not section.has_left:
+            is_released = bool(section.taken) and await _run(lock._release_after_work())
+            if not is_released and not section.has_left:
                 lock.check()
         except BaseException:
             section.exit()
