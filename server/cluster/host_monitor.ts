@@ -16,6 +16,7 @@ import {
 } from "../observe/host_condition.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
+import { isRefused } from "../runtime/system_error.ts";
 import { EtcdFault } from "../store/etcd/calls.ts";
 import { type ClusterOptions, GrpcCalls } from "../store/etcd/grpc_calls.ts";
 import { type MemberMetrics, readMemberMetrics } from "../store/etcd/member_metrics.ts";
@@ -209,12 +210,4 @@ export class HostMonitor implements Disposable {
     this.#disk = { metrics, averageMs };
     return averageMs;
   }
-}
-
-/** Whether an error was caused by a refused connection. */
-export function isRefused(error: unknown): boolean {
-  if (!(error instanceof Error)) return false;
-  return error instanceof Deno.errors.ConnectionRefused ||
-    ("code" in error && error.code === "ECONNREFUSED") ||
-    isRefused(error.cause);
 }

@@ -56,3 +56,11 @@ export class TlsFilesError extends Error {
     super(`Cannot set up TLS with ${files}: ${why}`, { cause });
   }
 }
+
+/** Whether an error was caused by a refused connection. */
+export function isRefused(error: unknown): boolean {
+  if (!(error instanceof Error)) return false;
+  return error instanceof Deno.errors.ConnectionRefused ||
+    ("code" in error && error.code === "ECONNREFUSED") ||
+    isRefused(error.cause);
+}

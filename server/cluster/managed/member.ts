@@ -18,12 +18,11 @@ import type { IncomingMessage } from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";
 import { assert } from "../../runtime/assert.ts";
 import type { Log } from "../../runtime/log.ts";
-import { isSystemError } from "../../runtime/system_error.ts";
+import { isRefused, isSystemError } from "../../runtime/system_error.ts";
 import { within } from "../../runtime/within.ts";
 import { EtcdFault, type MemberHealth } from "../../store/etcd/calls.ts";
 import type { ClusterMember, Membership } from "../../store/etcd/grpc_calls.ts";
 import { getFromMember, lookUpMembers, type TlsCredentials } from "../../store/etcd/member_socket.ts";
-import { isRefused } from "../host_monitor.ts";
 import { checkPorts, EtcdProcess, type ExitStatus, type MemberDirectory } from "./etcd_process.ts";
 import { Markers } from "./markers.ts";
 import {

@@ -1,5 +1,5 @@
 import { rejects } from "node:assert/strict";
-import { isRefused } from "../../../../server/cluster/host_monitor.ts";
+import { isRefused } from "../../../../server/runtime/system_error.ts";
 import { GrpcCalls } from "../../../../server/store/etcd/grpc_calls.ts";
 import { freePorts } from "../../../support/ports.ts";
 
