@@ -319,8 +319,9 @@ const STORE_ROWS: readonly Row[] = [
     heldLocks: "Kept for 20 s. Then holders are warned.",
     newRequests: "Fail with `STORE_UNAVAILABLE` or `UNREACHABLE` when their wait ends.",
     trials: [
+      // The outage also includes an election or a reconnection of up to 3 s, so 5 s is the limit for leaders.
       ...lasting(
-        [8, 20, LONG],
+        [5, 20, LONG],
         "two members are down",
         ETCD,
         (ms) => ({
@@ -329,7 +330,7 @@ const STORE_ROWS: readonly Row[] = [
         }),
       ),
       ...lasting(
-        [8, 20, LONG],
+        [5, 20, LONG],
         "the file server is down",
         ["nfs"],
         (ms) => ({
