@@ -9,7 +9,7 @@ import type { Health } from "../../client/protocol/messages.ts";
 import { STABLE_MS } from "../../server/cluster/takeover_backoff.ts";
 import { ClusterLab } from "../support/etcd/cluster_lab.ts";
 import { eventually } from "../support/eventually.ts";
-import { type NetNamespace, NOBODY, type Port } from "../support/faults/net_namespaces.ts";
+import { dropPackets, type NetNamespace, NOBODY, type Port } from "../support/faults/net_namespaces.ts";
 import type { Deployment, Server, Service } from "./deployment.ts";
 import { longestBlockMs } from "./limits.ts";
 import type { Scene } from "./trial.ts";
@@ -21,12 +21,6 @@ const STARTUP_MS = 1_000;
 /** A slow host has given up its roles after this time. */
 const HANDOVER_MS = 23_000;
 const TAKEOVER_MS_MAX = 120_000;
-
-export async function dropPackets(ports: readonly Port[], ms: number): Promise<void> {
-  for (const port of ports) port.cut();
-  await sleep(ms);
-  for (const port of ports) port.heal();
-}
 
 /** Returns the port of every host. */
 export function allPorts({ lab, servers, storePorts, balancer }: Deployment): Port[] {

@@ -7,12 +7,12 @@
  * @module
  */
 import { setTimeout as sleep } from "node:timers/promises";
+import { dropPackets } from "../support/faults/net_namespaces.ts";
 import { slowDisk, slowNetwork } from "../support/faults/slow_host.ts";
 import type { Store } from "./deployment.ts";
 import {
   allPorts,
   damageJournal,
-  dropPackets,
   fillDisk,
   freeze,
   interrupt,

@@ -46,6 +46,21 @@ export interface Port {
   /** Drops all traffic. The host keeps its carrier and gets no error, as if a distant switch had failed. */
   cut(): void;
   heal(): void;
+  /** The arguments of `ip` for each of those. */
+  readonly commands: { readonly cut: string; readonly heal: string };
+}
+
+/**
+ * Cuts ports off before it returns, and heals them after `ms`. A process of its own keeps the time, because
+ * on a busy machine a timer and one command for each port would prolong the outage by a second or more.
+ */
+export async function dropPackets(ports: readonly Port[], ms: number): Promise<void> {
+  const batch = (action: "cut" | "heal") =>
+    `echo '${ports.map(({ commands }) => commands[action]).join("\n")}' | ip -batch -`;
+  const shell = (script: string) => new Deno.Command("nice", { args: ["-n", "-15", "sh", "-c", script] });
+  const hasCut = shell(batch("cut")).outputSync().success;
+  const healed = await shell(`sleep ${ms / 1_000}; ${batch("heal")}`).output();
+  if (!hasCut || !healed.success) throw new Error("Cannot drop packets: ip has failed.");
 }
 
 /** A network namespace. */
@@ -77,11 +92,8 @@ const keepNeighbours = (device: string) =>
   `ntable change name arp_cache dev ${device} base_reachable 36000000`;
 
 function portOf(bridge: string, link: string, host: string): Port {
-  return {
-    host,
-    cut: () => mustIp(`link set ${link} nomaster`),
-    heal: () => mustIp(`link set ${link} master ${bridge}`),
-  };
+  const commands = { cut: `link set ${link} nomaster`, heal: `link set ${link} master ${bridge}` };
+  return { host, commands, cut: () => mustIp(commands.cut), heal: () => mustIp(commands.heal) };
 }
 
 /** Removes leftovers of killed test runs, identified by the pid in their names. */
