@@ -75,7 +75,7 @@ export class Supervisor {
   readonly #heldUntilMs: number;
   /** The lock's expiry time as of the last check. `-Infinity` if the lock was lost before the first check. */
   #expiryMs = -Infinity;
-  /** The expiry time from which the watchdog's deadline follows. */
+  /** The expiry time that the watchdog last received. Each feed starts processes, so repeats are skipped. */
   #fedExpiryMs = -Infinity;
   #killDeadlineMs = Infinity;
   #disarm = () => {};

@@ -131,7 +131,7 @@ export async function fillDisk({ deployment, expectRefusal }: Scene): Promise<vo
 
 /** Kills etcd's majority or the file server, and checks that requests end meanwhile. */
 export async function interruptStore({ deployment, expectRefusal }: Scene, ms: number): Promise<void> {
-  // The request must end before the store is started again.
+  // The request takes up to 3 s, and must end before the store is started again.
   const delayMs = Math.min(3_000, ms - STARTUP_MS - 3_000);
   // A client that gets no response to its pings disconnects, and then has no server that could refuse.
   const refusal = sleep(delayMs).then(() => expectRefusal(["STORE_UNAVAILABLE", "UNREACHABLE"]));

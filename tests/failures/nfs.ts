@@ -81,7 +81,7 @@ export async function deployNfs(): Promise<Deployment> {
 async function bootGuest(lab: Lab, taps: readonly (Port & { readonly device: string })[]): Promise<Shell> {
   const { host } = taps[0]!;
   const shell = ["/usr/bin/python3", `${import.meta.dirname}/guest_shell.py`, host, `${SHELL_PORT}`];
-  // Each system call in the guest takes several context switches here, so on a busy machine it would crawl.
+  // Each system call in the guest costs several context switches, so it needs priority on a busy machine.
   const guest = startProcess([...DIE_WITH_PARENT, "nice", "-n", "-10", GUEST, ...shell], {
     environment: {
       GUEST_TAPS: taps.map(({ device, host }) => `${device}=${host}`).join(" "),

@@ -43,7 +43,7 @@ const CHUNK_BYTES_MAX = 512 * 1_024;
 const SNAPSHOT_WEIGHT_MIN = 2 * 2 ** 20;
 /** The first timeout of a transaction. etcd drops proposals silently when its leader changes. */
 const TIMEOUT_MS_MIN = 500;
-/** etcd elects a leader within this time. If timeouts go on for longer, it is probably slow instead. */
+/** etcd elects a leader within this time. Timeouts that go on for longer suggest that etcd is slow. */
 const ELECTION_MS = 2_500;
 const RETRY_PAUSE_MS = 50;
 const FULL_PAUSE_MS = 200;

@@ -46,7 +46,7 @@ export interface Port {
   /** Drops all traffic. The host keeps its carrier and gets no error, as if a distant switch had failed. */
   cut(): void;
   heal(): void;
-  /** The arguments of `ip` for each of those. */
+  /** The arguments of `ip` for {@link cut} and {@link heal}. */
   readonly commands: { readonly cut: string; readonly heal: string };
 }
 
