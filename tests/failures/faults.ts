@@ -18,6 +18,8 @@ import type { Scene } from "./trial.ts";
 export const LONG_MS = 33_000;
 /** The time that a daemon may take from its start until it serves. */
 const STARTUP_MS = 1_000;
+/** Restarted etcd members have no majority until they have also elected a leader. */
+const ETCD_STARTUP_MS = 2_200;
 /** A slow host has given up its roles after this time. */
 const HANDOVER_MS = 23_000;
 const TAKEOVER_MS_MAX = 120_000;
@@ -39,10 +41,11 @@ export async function interrupt(
   services: readonly Service[],
   how: "stop" | "kill",
   ms: number,
+  startupMs = STARTUP_MS,
 ): Promise<void> {
-  await Promise.all([...services.map((service) => service[how]()), sleep(ms - STARTUP_MS)]);
+  await Promise.all([...services.map((service) => service[how]()), sleep(ms - startupMs)]);
   await Promise.all(services.map((service) => service.start()));
-  await sleep(STARTUP_MS);
+  await sleep(startupMs);
 }
 
 export async function restartEach({ deployment: { lab, servers }, active }: Scene): Promise<void> {
@@ -131,11 +134,12 @@ export async function fillDisk({ deployment, expectRefusal }: Scene): Promise<vo
 
 /** Kills etcd's majority or the file server, and checks that requests end meanwhile. */
 export async function interruptStore({ deployment, expectRefusal }: Scene, ms: number): Promise<void> {
+  const startupMs = deployment.store.endsWith("etcd") ? ETCD_STARTUP_MS : STARTUP_MS;
   // The request takes up to 3 s, and must end before the store is started again.
-  const delayMs = Math.min(3_000, ms - STARTUP_MS - 3_000);
+  const delayMs = Math.min(3_000, ms - startupMs - 3_000);
   // A client that gets no response to its pings disconnects, and then has no server that could refuse.
   const refusal = sleep(delayMs).then(() => expectRefusal(["STORE_UNAVAILABLE", "UNREACHABLE"]));
-  await Promise.all([interrupt(deployment.storeServices, "kill", ms), refusal]);
+  await Promise.all([interrupt(deployment.storeServices, "kill", ms, startupMs), refusal]);
 }
 
 /** Damages the journal of a server that has crashed, and checks that the server refuses it until a repair. */

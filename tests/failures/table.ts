@@ -319,9 +319,9 @@ const STORE_ROWS: readonly Row[] = [
     heldLocks: "Kept for 20 s. Then holders are warned.",
     newRequests: "Fail with `STORE_UNAVAILABLE` or `UNREACHABLE` when their wait ends.",
     trials: [
-      // The outage also includes an election or a reconnection of up to 3 s, so 5 s is the limit for leaders.
+      // An election or a reconnection can take 2 s longer than usual, so the trials for leaders are short.
       ...lasting(
-        [5, 20, LONG],
+        [6, 20, LONG],
         "two members are down",
         ETCD,
         (ms) => ({
