@@ -80,8 +80,14 @@ export function systemdServer(host: LabHost, unit = "distrilock", tcpPort = 1312
     },
     // Stopping the unit cancels its automatic restart. It may have stopped already.
     kill: () => systemctl(`kill -s KILL ${unit} || true; systemctl stop`),
-    // The trials restart a server more often than its unit allows.
-    start: () => systemctl(`reset-failed ${unit} || true; systemctl start --no-block`),
+    async start() {
+      // The trials restart a server more often than its unit allows.
+      const start = `systemctl reset-failed ${unit} || true; systemctl start --no-block ${unit}`;
+      // A start is part of an outage, and would take three times as long on CPUs that the other stores' trials
+      // keep busy. A service has a session of its own, so its priority is that of its autogroup (sched(7)).
+      await host.must(`${start}; sleep 0.1; pid=$(systemctl show -P MainPID ${unit})
+        renice -n -15 $pid || true; echo -15 >/proc/$pid/autogroup || true`);
+    },
     freeze: () => systemctl("kill -s STOP"),
     thaw: () => systemctl("kill -s CONT"),
     changeNeighbour: async (args) => void await host.must(`ip neighbour ${args} dev net`),

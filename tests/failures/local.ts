@@ -20,13 +20,7 @@ export async function deployLocal(store: "single" | "standby"): Promise<Deployme
   await host.must(`mkdir -p ${DIRECTORY}; mount -t tmpfs -o size=2G tmpfs ${DIRECTORY}`);
   await lab.follow(commandsOf("deployment/single-server", "Serve other hosts").slice(0, 1));
   const servers = [systemdServer(host)];
-  if (store === "single") {
-    // A lone server's start is part of each of its outages. It would take three times as long if it had to
-    // share the CPUs with the other stores' trials, and the outage would be longer than the trial says.
-    await host.must(`mkdir -p /etc/systemd/system/distrilock.service.d
-      printf '[Service]\\nNice=-15\\n' >/etc/systemd/system/distrilock.service.d/priority.conf
-      systemctl daemon-reload`);
-  } else {
+  if (store === "standby") {
     await host.must(`cd /etc/systemd/system
       sed 's/^ExecStart=.*/& ${STANDBY_OPTIONS}/' distrilock.service >second.service
       systemctl daemon-reload

@@ -135,9 +135,12 @@ if (missing.length > 0) {
   Deno.exit(69);
 }
 await buildDrivers();
-// The trials mostly wait, so the stores share the machine.
+// The trials mostly wait, so the stores share the machine. The local ones have so few that they can take turns.
+const lanes = Map.groupBy(stores, (store) => store === "standby" && !isQuick ? "single" : store);
 await Promise.all(
-  stores.map((store) => runOn(store, trialsOn(store, { areAlone: false }))),
+  lanes.values().map(async (lane) => {
+    for (const store of lane) await runOn(store, trialsOn(store, { areAlone: false }));
+  }),
 );
 for (const store of stores) {
   for (const trial of trialsOn(store, { areAlone: true })) await runOn(store, [trial]);
