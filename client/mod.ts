@@ -92,6 +92,7 @@ export type {
   NameState,
   Party,
   PartyRef,
+  PostgresHealth,
   RecoveryCause,
   RecoveryStatus,
   ServerHealth,

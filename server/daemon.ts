@@ -10,7 +10,7 @@ import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
 import { Libc, raiseDescriptorLimit, readKernelText } from "../ffi/libc.ts";
 import { Directory } from "./cluster/directory.ts";
 import type { ClusterNode, NodeOptions } from "./cluster/node.ts";
-import { type Config, listeningWarnings } from "./config/config.ts";
+import { type Config, listeningWarnings, locationOf } from "./config/config.ts";
 import { fitLimits, type FittedLimits, type Resources } from "./config/fitted_limits.ts";
 import type { HistoryStorage } from "./history/entries.ts";
 import { DescriptorBudget } from "./net/descriptor_budget.ts";
@@ -53,7 +53,8 @@ export interface DaemonOptions extends
    */
   readonly onBroken: (error: unknown) => void;
   /**
-   * Joins the etcd cluster. Injected, like `createApp`, so that a helper daemon does not load the code.
+   * Joins the daemons of a database. Injected, like `createApp`, so that a helper daemon does not load the
+   * code.
    */
   readonly joinCluster?: (context: ServiceContext, libc: Libc | undefined) => Promise<ClusterNode>;
   /** Starts the lock history. A helper daemon has none. */
@@ -64,7 +65,7 @@ export interface DaemonOptions extends
 export class Daemon {
   readonly #context: ServiceContext & Pick<DaemonOptions, "audit">;
   readonly #libc: Libc | undefined;
-  /** Undefined with etcd. */
+  /** Undefined on a database. */
   readonly #directory: Directory | undefined;
   readonly #fitted: FittedLimits;
   readonly #reloads = new Reloads();
@@ -75,10 +76,10 @@ export class Daemon {
 
   private constructor(config: Config, options: DaemonOptions, libc: Libc | undefined) {
     const { log, audit = auditInLog(log), onBroken, fetchWebhook: fetch } = options;
-    const { etcd, accessKeys, tlsCert, notifyUrl } = config;
+    const { storeKind, accessKeys, tlsCert, notifyUrl } = config;
     const clock = new BatchClock(options.clock ?? SYSTEM_CLOCK);
     this.#libc = libc;
-    this.#directory = etcd ? undefined : new Directory(config, libc, log, clock);
+    this.#directory = storeKind === "directory" ? new Directory(config, libc, log, clock) : undefined;
     const { plan, limits, loweredByMemory } = this.#fitted = fitLimits(config, resourcesOf(libc));
     const keys = accessKeys === null ? undefined : openAccessKeys(accessKeys, { clock, log });
     // The kernel must not drop an unresponsive peer before heartbeats would. With heartbeats disabled, a
@@ -89,7 +90,6 @@ export class Daemon {
     this.#context = {
       ...options,
       config,
-      storeKind: etcd ? "etcd" : "directory",
       directory: this.#directory?.path,
       serverName,
       limits,
@@ -142,7 +142,7 @@ export class Daemon {
     for (const port of ports.numbers) context.tunePort(port);
     await poll.open().catch((error) => log.warn("daemon.io_poll_failed", { error }));
     const joining = this.#directory?.join(context, handOver) ?? joinCluster?.(context, this.#libc);
-    assert(joining, "joinCluster is provided when etcd is configured");
+    assert(joining, "joinCluster is provided when a database is configured");
     const cluster = this.#cluster = await joining;
     ports.serve(cluster.idle.connections, (kind, socket: Socket) => cluster.serve(kind, socket));
   }
@@ -226,15 +226,16 @@ export class Daemon {
   }
 
   #logReady(): void {
-    const { config: { etcd, etcdPrefix, noLockFiles }, directory, storeKind: store, log } = this.#context;
+    const { config, config: { etcd, etcdPrefix, noLockFiles }, directory, log } = this.#context;
     const { limits: { connectionsMax, lockFilesMax, locksMax }, explanations } = this.#fitted;
     log.info("daemon.ready", {
       tcp: formatAddress(this.addresses.tcp),
       http: formatAddress(this.addresses.http),
-      ...(etcd ? { etcd, etcdPrefix } : { directory }),
-      store,
-      ...!etcd && { lockFiles: this.#directory?.hasLockFiles },
-      ...!etcd && !this.#libc && !noLockFiles && { reason: "they require Linux and FFI" },
+      ...locationOf(config),
+      ...etcd && { etcdPrefix },
+      store: config.storeKind,
+      ...this.#directory && { directory, lockFiles: this.#directory.hasLockFiles },
+      ...this.#directory && !this.#libc && !noLockFiles && { reason: "they require Linux and FFI" },
       guarantee: this.guarantee,
       version: SOFTWARE_VERSION,
       pid: Deno.pid,

@@ -21,7 +21,8 @@ Run it again on the same DIR to add clients, renew the certificates, change the 
     {
       name: "servers",
       value: "HOST,…",
-      help: "Names or IP addresses of the servers: one, or three for high availability",
+      help:
+        "Names or IP addresses of the servers: one or, for high availability, three (two with --postgres)",
     },
     { name: "clients", value: "NAME,…", help: "Add these clients, each with its own access key" },
     {
@@ -31,6 +32,7 @@ Run it again on the same DIR to add clients, renew the certificates, change the 
       help: "Permissions of the added clients; repeatable (default read,acquire:*)",
     },
     { name: "aliases", value: "HOST,…", help: "More names for the certificates, such as a load balancer's" },
+    { name: "postgres", value: "URL", help: "Store the locks in this PostgreSQL database" },
     { name: "etcd", value: "URL,…", help: "Use this etcd cluster instead of running etcd on the servers" },
     { name: "managed-etcd", help: "Run etcd even on a single server, so that it can grow without downtime" },
     {
@@ -80,11 +82,15 @@ async function loadDaemonCommands(): Promise<readonly Command[]> {
       group: "setup",
       operands: "",
       summary: "Run the server (the default command)",
-      description: `Runs the lock server. Locks are stored in a directory, or in etcd for high availability.
+      description:
+        `Runs the lock server. Locks are stored in a directory, or in PostgreSQL or etcd for high availability.
 
 Every option can also be set in the environment or in the --config file: --http-address becomes DISTRILOCK_HTTP_ADDRESS or "httpAddress". Flags override the environment, which overrides the file. TIME is in seconds unless it has a unit: 500ms, 30s, 5m, 2h, 1d.`,
       options,
-      examples: [["distrilock serve --directory /srv/locks", "Run a single server on localhost"]],
+      examples: [["distrilock serve --directory /srv/locks", "Run a single server on localhost"], [
+        "distrilock serve --postgres postgres://distrilock@db/locks",
+        "Run one of several servers on PostgreSQL",
+      ]],
       run: async (_parsed, args) => await (await import("./cli/serve.ts")).serve(args),
     },
     INIT_COMMAND,
@@ -160,12 +166,12 @@ function storeCommands(options: readonly OptionSpec[], outputOption: OptionSpec)
       name: "doctor",
       group: "setup",
       operands: "",
-      summary: "Check that a directory or etcd cluster is safe for locks",
+      summary: "Check that a directory or database is safe for locks",
       description:
-        `Checks a lock directory: file system and mount options, file creation, mutual exclusion between processes, the open file limit, free space and the clock. With --etcd, checks the cluster's quorum, versions, free space and compaction, and writes a test key. Exits with 1 if a check fails.
+        `Checks a lock directory: file system and mount options, file creation, mutual exclusion between processes, the open file limit, free space and the clock. With --postgres, checks the connection, the role's permissions, durability and replication. With --etcd, checks the cluster's quorum, versions, free space and compaction, and writes a test key. Exits with 1 if a check fails.
 
-The server checks its directory in the same way at startup, without the second process, and "status" shows the state of etcd's members. Accepts all options of "serve", including from the environment and --config.`,
-      options: [outputOption, ...showingOnly(/^(directory|no-lock-files|etcd|config)/)],
+The server checks its directory in the same way at startup, without the second process, and "status" shows the state of the database. Accepts all options of "serve", including from the environment and --config.`,
+      options: [outputOption, ...showingOnly(/^(directory|no-lock-files|postgres|etcd|config)/)],
       examples: [["distrilock doctor --directory /srv/locks", "Check a directory before deploying"]],
       run: async (_parsed, args) => await (await import("./cli/serve.ts")).doctor(args),
     },
@@ -177,13 +183,13 @@ The server checks its directory in the same way at startup, without the second p
       description:
         `A server grants no locks while its journal is damaged, because the damaged part may record locks that are still held. This command discards that part, raises the fencing tokens, and makes the next server pause its grants for 60 s or more. A lease in the damaged part can outlast that pause, so stop its holder first.
 
-If a store was lost without a backup, pass the highest token that your resources have seen as --tokens-above. That also works on an intact or empty store, and never lowers the tokens. With etcd, restart the active server afterwards.
+If a store was lost without a backup, pass the highest token that your resources have seen as --tokens-above. That also works on an intact or empty store, and never lowers the tokens. With PostgreSQL or etcd, restart the active server afterwards.
 
-Pass the options of "serve" that select the store. Stop the servers of a local directory first. With NFS or etcd, leave them running.`,
+Pass the options of "serve" that select the store. Stop the servers of a local directory first. On the other stores, leave them running.`,
       options: [
         { name: "rolled-back", help: "The store was restored from a snapshot or copy, and may lack locks" },
         { name: "tokens-above", value: "TOKEN", help: "Make all future fencing tokens exceed TOKEN" },
-        ...showingOnly(/^(directory|etcd|config)$/),
+        ...showingOnly(/^(directory|postgres|etcd|config)$/),
       ],
       examples: [
         ["distrilock repair --directory /srv/locks", "After the server has reported damage"],

@@ -94,8 +94,7 @@ export const KEY_SECRET_BYTES = 32;
 /** What a daemon provides to its services. */
 export interface ServiceContext {
   readonly config: Config;
-  readonly storeKind: "directory" | "etcd";
-  /** The real path of the directory, unless the store is etcd. */
+  /** The real path of the directory, if the store is one. */
   readonly directory: string | undefined;
   readonly serverName: string;
   /** The configured limits, lowered to fit the available memory and file descriptors. */
@@ -656,7 +655,7 @@ export class Service {
 
   /** Builds the data sources for the health and metrics endpoints. */
   #monitoring(): Monitoring {
-    const { storeKind, limits, audit, clock, reloads } = this.#context;
+    const { config: { storeKind }, limits, audit, clock, reloads } = this.#context;
     const { store, forwardedCount = () => 0 } = this.#opened;
     const { connections } = this;
     const sessions = this.#sessions;
@@ -724,7 +723,8 @@ export class Service {
   }
 
   #createAdministration(): Administration {
-    const { directory, storeKind: store, serverName: server, limits, requestDrain } = this.#context;
+    const { directory, config: { storeKind: store }, serverName: server, limits, requestDrain } =
+      this.#context;
     const where = directory === undefined ? {} : { directory };
     return new Administration({
       sessions: this.#sessions,

@@ -5,8 +5,8 @@
  * - `--short` samples the exhaustive sweeps (`support/short_run.ts`) and leaves out the end-to-end tests,
  *   which are in `tests/e2e/` and `tests/clients/`.
  * - `--smoke` runs the smoke tests (`support/smoke.ts`), and fails if one is missing or skipped.
- * - `--store` replaces each in-process daemon (`lone`) by a standby on a directory (`directory-standby`) or
- *   on etcd (`etcd-standby`).
+ * - `--store` replaces each in-process daemon (`lone`) by a standby on a directory (`directory-standby`),
+ *   on a fake etcd (`etcd-standby`) or on a real PostgreSQL (`postgres-standby`).
  * - `--reporter=pretty` lists every test. By default, only progress, skips and failures are shown.
  * - Paths of files or folders replace the default selection. Other flags are passed to `deno test`.
  *
@@ -23,7 +23,7 @@ import { SMOKE_TAG, uncoveredAreas } from "./support/smoke.ts";
 import { printOutput } from "./support/test_output.ts";
 
 const ROOT = new URL("../", import.meta.url);
-const STORES = ["lone", "directory-standby", "etcd-standby"];
+const STORES = ["lone", "directory-standby", "etcd-standby", "postgres-standby"];
 /** Fails a test that hangs, and cancels the rest of its module. Deno has no limit for all tests of a run. */
 const DEADLINE = `
 let timer;
@@ -112,12 +112,26 @@ console.log(
   `Running ${files.length} test files.${isDefault ? " This takes about a minute on two cores." : ""}`,
 );
 
+async function startPostgres() {
+  const { NO_POSTGRES, PostgresServer } = await import("./support/postgres/server.ts");
+  if (!NO_POSTGRES) return await PostgresServer.create();
+  console.error(`Cannot use --store=${store}: ${NO_POSTGRES}.`);
+  Deno.exit(69);
+}
+const postgres = store === "postgres-standby" ? await startPostgres() : undefined;
+
 // Ctrl-C reaches `deno test` too, which then names the tests that were running.
 Deno.addSignalListener("SIGINT", () => {});
 const child = new Deno.Command(Deno.execPath(), {
   args: ["test", "-A", "--no-check", "--parallel", ...flags, ...modules],
   cwd: ROOT,
-  env: { DENO_JOBS: `${jobs}`, SHORT: isShort ? "1" : "0", TEST_STORE: store, XDG_STATE_HOME: folder },
+  env: {
+    DENO_JOBS: `${jobs}`,
+    SHORT: isShort ? "1" : "0",
+    TEST_STORE: store,
+    TEST_POSTGRES_URL: postgres?.url ?? "",
+    XDG_STATE_HOME: folder,
+  },
   stdout: "piped",
 }).spawn();
 await printOutput(child.stdout, {
@@ -125,6 +139,7 @@ await printOutput(child.stdout, {
   isVerbose: flags.some((flag) => flag.startsWith("--reporter")),
 });
 const { code } = await child.status;
+await postgres?.[Symbol.asyncDispose]();
 
 const uncovered = isSmoke && paths.length === 0 && code === 0
   ? uncoveredAreas(Deno.readTextFileSync(report))

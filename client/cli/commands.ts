@@ -607,7 +607,7 @@ The lock can be lost right after the check. For full protection, have the resour
     operands: "",
     summary: "Show server status and cluster health",
     description:
-      "Shows the server's version, uptime, guarantee level, usage counts and certificate expiry. With several servers, also shows each of them. With etcd, also shows its members and how many more failures the cluster tolerates. Add -o wide to include the limits.",
+      "Shows the server's version, uptime, guarantee level, usage counts and certificate expiry. With several servers, also shows each of them. With etcd, also shows its members and how many more failures the cluster tolerates. With PostgreSQL, also shows its primary. Add -o wide to include the limits.",
     options: [{ name: "check", help: "Exit with 1 if the server or cluster is degraded" }, ...QUERY_OPTIONS],
     examples: [["distrilock status --check", "Check a cluster before restarting a server"], [
       "distrilock status -o json | jq .counts.waiters",
@@ -698,7 +698,7 @@ ${PATTERN_HELP}`,
     operands: "",
     summary: "End the pause after a recovery",
     description:
-      "After a power failure, a repair, a restore or a loss of etcd's data, the server grants no locks until the holders of any missing locks have given up. This command ends that pause. Run it only if those holders have stopped. Requires the admin permission.",
+      "After a power failure, a repair, a restore, a database failover or a loss of etcd's data, the server grants no locks until the holders of any missing locks have given up. This command ends that pause. Run it only if those holders have stopped. Requires the admin permission.",
     options: SERVER_OPTIONS,
     examples: [["distrilock resume-grants", "After stopping all clients"]],
     run: resumeGrants,

@@ -320,7 +320,7 @@ function warnOfOtherStores({ lock, servers }: HeldRun): void {
       if (await isKnownAt(client, lock.name, lock.session) || !await lock.verify()) return;
       printMessage(
         `${formatAddress(address)} cannot see this lock and could grant it to another client. ` +
-          "All servers in --server must share a directory or an etcd cluster.",
+          "All servers in --server must share a store.",
       );
       // The check is best effort: ignore daemons that are unreachable or deny the query.
     }).catch(() => {});

@@ -3,7 +3,7 @@
  *
  * @module
  */
-import type { DaemonStatus, EtcdMemberHealth, Health } from "../protocol/messages.ts";
+import type { DaemonStatus, EtcdMemberHealth, Health, PostgresHealth } from "../protocol/messages.ts";
 import { EXIT_CODES, type ParsedArgs } from "./command.ts";
 import { age, layOut, printResult, table, type TableOptions } from "./output.ts";
 import { withClient } from "./session.ts";
@@ -52,9 +52,11 @@ function summaryText(found: DaemonStatus, health: Health, { isWide, width }: Tab
   return layOut([Object.keys(rows), Object.values(rows).map(String)], width);
 }
 
-function memberTables({ failuresTolerated, servers, etcdMembers }: Health, options: TableOptions): string[] {
+function memberTables(health: Health, options: TableOptions): string[] {
+  const { servers, etcdMembers, postgres } = health;
+  const isAlone = servers.length === 1 && etcdMembers.length === 0 && !postgres;
   // For a single server without TLS, a table would only repeat the summary.
-  if (failuresTolerated === undefined && servers[0]?.certificateExpires === undefined) return [];
+  if (isAlone && servers[0]?.certificateExpires === undefined) return [];
   const serverRows = servers.map(({ name, role, version, certificateExpires: expires }) => ({
     SERVER: name,
     ROLE: role,
@@ -71,12 +73,29 @@ function memberTables({ failuresTolerated, servers, etcdMembers }: Health, optio
   return [
     table(["SERVER", "ROLE", "VERSION", "CERTIFICATE"], serverRows, options),
     table(["ETCD", "ROLE", "VERSION", "DATABASE", "ERROR"], memberRows, options),
+    postgres ? postgresTable(postgres, options) : "",
   ];
+}
+
+function postgresTable(primary: PostgresHealth, options: TableOptions): string {
+  const row = {
+    POSTGRES: primary.name,
+    VERSION: primary.version,
+    TIMELINE: primary.timeline?.toString(),
+    SYNCHRONOUS: primary.synchronous ? "yes" : "no",
+    FAILOVER: primary.lossless ? "keeps locks" : "ends locks",
+    TABLE: megabytes(primary.tableBytes),
+  };
+  return table(["POSTGRES", "VERSION", "TIMELINE", "SYNCHRONOUS", "FAILOVER", "TABLE"], [row], options);
+}
+
+function megabytes(bytes: number): string {
+  return `${Math.ceil(bytes / 2 ** 20)} MB`;
 }
 
 function databaseText({ dbBytes, quotaBytes }: EtcdMemberHealth): string {
   const known = [dbBytes, quotaBytes].filter((bytes) => bytes !== undefined);
-  return known.map((bytes) => `${Math.ceil(bytes / 2 ** 20)} MB`).join(" of ");
+  return known.map(megabytes).join(" of ");
 }
 
 function findingsText({ problems, warnings }: Health): string {

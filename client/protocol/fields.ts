@@ -7,6 +7,7 @@
 import type { ErrorCode } from "./codes.ts";
 import type { HistoryOutcome } from "./history.ts";
 import type { Mode } from "./modes.ts";
+import type { GUARANTEES, RECOVERY_CAUSES } from "./stores.ts";
 
 /** A type name in a schema, with an optional modifier. */
 export type FieldType = keyof Values | `${keyof Values}${"?" | "[]" | "[]?" | "|null"}`;
@@ -100,11 +101,12 @@ export interface Records {
   recovery: RecoveryStatus;
   serverHealth: ServerHealth;
   etcdMemberHealth: EtcdMemberHealth;
+  postgresHealth: PostgresHealth;
   counts: DaemonStatus["counts"];
 }
 
-/** The mechanism that enforces mutual exclusion: the local kernel, an NFSv4 server, or an etcd quorum. */
-export type Guarantee = "local" | "nfs" | "quorum";
+/** What enforces mutual exclusion: the local kernel, an NFSv4 server, an etcd quorum, or PostgreSQL. */
+export type Guarantee = typeof GUARANTEES[number];
 
 /** Why a lock ended although its holder did not release it. */
 export type LossReason = "store" | "broken" | "expired" | "max-hold" | "session";
@@ -547,8 +549,8 @@ export interface ErrorResponse {
   readonly error: ErrorBody;
 }
 
-/** Why acknowledged state may be missing. "quorum" means that etcd was forced to go on without one. */
-export type RecoveryCause = "power" | "repair" | "restore" | "rollback" | "quorum";
+/** Why acknowledged state may be missing. */
+export type RecoveryCause = typeof RECOVERY_CAUSES[number];
 
 /** The last time that a store may have lost acknowledged state. */
 export interface RecoveryStatus {
@@ -590,6 +592,23 @@ export interface Health {
   readonly failuresTolerated?: number | undefined;
   readonly servers: readonly ServerHealth[];
   readonly etcdMembers: readonly EtcdMemberHealth[];
+  /** Present if the store is PostgreSQL, and it has responded. */
+  readonly postgres?: PostgresHealth | undefined;
+}
+
+/** PostgreSQL's primary in a {@link Health} report. */
+export interface PostgresHealth {
+  /** Its host and port. */
+  readonly name: string;
+  readonly version: string;
+  /** Rises with each failover. Some managed services do not show it. */
+  readonly timeline?: number | undefined;
+  /** Whether commits wait for a replica. */
+  readonly synchronous: boolean;
+  /** Whether the active server has `--postgres-lossless-failover`, so that a failover keeps all locks. */
+  readonly lossless: boolean;
+  /** The size of distrilock's table. */
+  readonly tableBytes: number;
 }
 
 /** One daemon in a {@link Health} report. */

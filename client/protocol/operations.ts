@@ -507,7 +507,7 @@ export const OPERATIONS = {
       limits: "numbers",
     },
   },
-  /** Checks every daemon and etcd member. */
+  /** Checks every daemon, and the database. */
   health: {
     fields: {},
     permission: "monitor",
@@ -518,6 +518,7 @@ export const OPERATIONS = {
       failuresTolerated: "count?",
       servers: "serverHealth[]",
       etcdMembers: "etcdMemberHealth[]",
+      postgres: "postgresHealth?",
     },
   },
   /** Admits a host to a managed etcd cluster. */
@@ -761,6 +762,14 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     dbBytes: "count?",
     quotaBytes: "count?",
     error: "text?",
+  },
+  postgresHealth: {
+    name: "text",
+    version: "text",
+    timeline: "count?",
+    synchronous: "flag",
+    lossless: "flag",
+    tableBytes: "count",
   },
   counts: { connections: "count", sessions: "count", detached: "count", locks: "count", waiters: "count" },
 };

@@ -1101,7 +1101,7 @@ export class Administrator {
     return status as DaemonStatus;
   }
 
-  /** Checks every server and etcd member. This takes a few seconds if one of them does not respond. */
+  /** Checks every server, and their database. This takes a few seconds if one does not respond. */
   async health(): Promise<Health> {
     const { id: _id, ok: _ok, ...health } = await this.#failover.request("health", {});
     return health;

@@ -22,7 +22,7 @@ export function addPrefix(prefix: string, request: Record<string, unknown>): Fie
 }
 
 /** The objects in which `name` and `path` are not lock names. */
-const WITHOUT_LOCK_NAMES = ["client", "server", "servers", "etcdMembers", "labels"];
+const WITHOUT_LOCK_NAMES = ["client", "server", "servers", "etcdMembers", "postgres", "labels"];
 
 /**
  * Removes `prefix` from each lock name in a server message, in place. Names outside the prefix, which a wait

@@ -1,5 +1,5 @@
 /**
- * `distrilock doctor`: checks a lock directory or an etcd cluster. Accepts the options of `serve`, so that it
+ * `distrilock doctor`: checks a lock directory or a database. Accepts the options of `serve`, so that it
  * checks the same store that the daemon would use.
  *
  * @module
@@ -13,15 +13,15 @@ import { Libc } from "../../ffi/libc.ts";
 import { EarlierFormatError, NewerFormatError } from "../store/journal/format.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { isSystemError } from "../runtime/system_error.ts";
-import { type Config, configOf, type ReadVariable } from "../config/config.ts";
+import { loadDatabase } from "../cluster/database.ts";
+import type { Database } from "../cluster/join.ts";
+import { type Config, configOf, locationOf, type ReadVariable } from "../config/config.ts";
 import { configOptions } from "../config/options.ts";
-import { checkAccess, checkMembers } from "../observe/checks/etcd.ts";
 import { checkDirectory, type SecondProcessResult } from "../observe/checks/directory.ts";
 import { type Finding, formatReport, worstOf } from "../observe/checks/finding.ts";
 import { checkContents } from "../observe/checks/local.ts";
-import { EtcdFault } from "../store/etcd/calls.ts";
-import { Keys } from "../store/etcd/keys.ts";
-import { isEtcdDamaged } from "../store/etcd/repair.ts";
+import { KvFault } from "../store/kv/calls.ts";
+import { isKvDamaged } from "../store/kv/repair.ts";
 import { SharingError } from "../store/directory/errors.ts";
 import { isDirectoryDamaged } from "./repair.ts";
 
@@ -37,34 +37,24 @@ export async function runDoctor(
   const options = [OUTPUT_OPTION, ...configOptions()];
   const args = new ParsedArgs(argv, { name: "doctor", operands: "", options });
   const config = configOf(args, env, Deno.readTextFileSync);
-  const { etcd, directory } = config;
-  const findings = etcd
-    ? await examineEtcd(config)
+  const database = await loadDatabase(config);
+  const findings = database
+    ? await examineDatabase(database, config)
     : [...examine(config), ...await checkJournal(() => isDirectoryDamaged(config))];
   const verdict = worstOf(findings);
-  const report = { ...(etcd ? { etcd } : { directory }), verdict, findings };
+  const report = { ...locationOf(config), verdict, findings };
   return {
     text: resultText(args, report, () => formatReport(findings)),
     exitCode: verdict === "fail" ? 1 : 0,
   };
 }
 
-async function examineEtcd(config: Config): Promise<readonly Finding[]> {
-  // Import lazily, because loading gRPC takes longer than a whole directory check.
-  const { openCluster } = await import("../cluster/etcd_client.ts");
-  const { EtcdProbe } = await import("../observe/etcd_probe.ts");
-  const { lookUpMembers } = await import("../store/etcd/member_socket.ts");
-  const calls = openCluster(config, config.limits.etcdCallMs);
-  try {
-    await lookUpMembers(calls.options.endpoints);
-    const keys = new Keys(config.etcdPrefix);
-    using probe = new EtcdProbe(calls.options, keys.head);
-    const found = [...checkMembers(await probe.read()), ...await checkAccess(calls, config.etcdPrefix)];
-    if (worstOf(found) === "fail") return found;
-    return [...found, ...await checkJournal(() => isEtcdDamaged(calls, keys, SYSTEM_CLOCK))];
-  } finally {
-    calls.close();
-  }
+async function examineDatabase(database: Database, config: Config): Promise<readonly Finding[]> {
+  const { findings, isEmpty } = await database.examine(config);
+  if (isEmpty || worstOf(findings) === "fail") return findings;
+  const isDamaged = () =>
+    database.withJournal(config, (calls, keys) => isKvDamaged(calls, keys, SYSTEM_CLOCK));
+  return [...findings, ...await checkJournal(isDamaged)];
 }
 
 /** Returns a finding only if the journal is damaged. The other checks report a store that cannot be read. */
@@ -75,7 +65,7 @@ async function checkJournal(isDamaged: () => boolean | Promise<boolean>): Promis
     if (error instanceof NewerFormatError || error instanceof EarlierFormatError) {
       return [{ check: "journal", verdict: "fail", text: error.message }];
     }
-    if (error instanceof EtcdFault || error instanceof SharingError || isSystemError(error)) return [];
+    if (error instanceof KvFault || error instanceof SharingError || isSystemError(error)) return [];
     throw error;
   }
   const text = "the journal is damaged, so the next server to read it will grant no locks";

@@ -5,9 +5,11 @@
  * @module
  */
 import { Libc } from "../../ffi/libc.ts";
+import { loadDatabase } from "../cluster/database.ts";
+import type { Database } from "../cluster/join.ts";
 import type { Config } from "../config/config.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
-import { repairEtcd } from "../store/etcd/repair.ts";
+import { repairKv } from "../store/kv/repair.ts";
 import { DirectoryError, SharingError } from "../store/directory/errors.ts";
 import { ifExists, openFile, RecordFile, syncDirectory } from "../store/directory/local/files.ts";
 import { type Boot, bootOf, type LocalRecord, LocalReplay } from "../store/directory/local/journal_time.ts";
@@ -28,26 +30,31 @@ import { JournalDamagedError } from "../store/journal/format.ts";
 import { Replay } from "../store/journal/replay.ts";
 import { describeRepair, type RepairOptions, requestRepair } from "../store/repair.ts";
 
-/** Resolves to the text to print. Rejects with a DirectoryError, an EtcdFault or an OS error. */
+/** Resolves to the text to print. Rejects with a DirectoryError, a KvFault or an OS error. */
 export async function runRepair(config: Config, options: RepairOptions = {}): Promise<string> {
   const { tokensAbove } = options;
-  const salvaged = await (config.etcd ? repairCluster : repairDirectory)(config, options);
+  const database = await loadDatabase(config);
+  const salvaged =
+    await (database ? repairDatabase(database, config, options) : repairDirectory(config, options));
   if (salvaged !== undefined) return `${salvaged}\n`;
   if (tokensAbove === undefined) return "The journal is not damaged. Nothing was changed.\n";
-  const raised = config.etcd
+  const raised = database
     ? `All new fencing tokens will exceed ${tokensAbove} once you have restarted the active server.`
     : `All new fencing tokens in ${config.directory} will exceed ${tokensAbove}.`;
   return `The journal is not damaged.\n${raised}\n`;
 }
 
-async function repairCluster(config: Config, options: RepairOptions): Promise<string | undefined> {
-  // Loading gRPC takes longer than a whole directory check by `doctor`.
-  const { withEtcd } = await import("../cluster/etcd_client.ts");
-  const repaired = await withEtcd(
+async function repairDatabase(
+  database: Database,
+  config: Config,
+  options: RepairOptions,
+): Promise<string | undefined> {
+  const repaired = await database.withJournal(
     config,
-    (calls, keys) => repairEtcd(calls, keys, SYSTEM_CLOCK, options),
+    (calls, keys) => repairKv(calls, keys, SYSTEM_CLOCK, options),
+    { mayCreate: options.tokensAbove !== undefined || options.cause !== undefined },
   );
-  return repaired && describeRepair("the journal in etcd", repaired);
+  return repaired && describeRepair(`the journal in ${database.name}`, repaired);
 }
 
 async function repairDirectory(config: Config, options: RepairOptions): Promise<string | undefined> {

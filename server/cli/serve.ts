@@ -27,17 +27,19 @@ import {
 import { checkDenoVersion, isSystemError, TlsFilesError } from "../runtime/system_error.ts";
 import { type Config, configOf, managedCluster, peerAddressOf, readConfig } from "../config/config.ts";
 import { FileWatch } from "../config/file_watch.ts";
+import { hasPostgresPassword } from "../config/postgres_url.ts";
 import { Daemon, type DaemonOptions } from "../daemon.ts";
 import { UnsupportedDirectoryError } from "../observe/checks/directory.ts";
 import { openHistory } from "../history/open.ts";
 import { createApp } from "../api/rest/routes.ts";
+import { loadDatabase } from "../cluster/database.ts";
 import { checkEtcdVersion, MemberDirectory } from "../cluster/managed/etcd_process.ts";
 import { checkCaBundle, MemberError } from "../config/managed_cluster.ts";
 import { Member, Peers } from "../cluster/managed/member.ts";
 import { type Audit, AuditFile, auditInLog } from "../observe/audit.ts";
 import { fetchSecretUrl, loadTracing, type Tracing } from "../observe/tracing.ts";
 import { AccessKeysFileError } from "../auth/access_keys.ts";
-import { EtcdFault } from "../store/etcd/calls.ts";
+import { KvFault } from "../store/kv/calls.ts";
 import { EarlierFormatError, JournalError } from "../store/journal/format.ts";
 import { DirectoryError } from "../store/directory/errors.ts";
 
@@ -82,18 +84,14 @@ export async function serve(
     };
     const warning = checkDenoVersion();
     if (warning) log.warn("daemon.old_runtime", { warning });
-    if (argv.some((arg) => /^--api-key(=|$)/.test(arg))) {
-      const warning =
-        "Other users on this host can see --api-key in the process list. Use DISTRILOCK_API_KEY or --config.";
-      log.warn("api_key.exposed", { warning });
-    }
+    warnOfExposedSecrets(argv, log);
     const member = await startMember(config, { libc, log, onBroken });
     const audit = openAudit(config, { log, write, libc });
     const watches = await watchCredentials(config);
+    const database = await loadDatabase(config);
     const daemon = await Daemon.start(config, {
       createApp: tracing ? tracedApp(tracing) : createApp,
-      // Import lazily, so that loading gRPC does not slow down startup with the directory store.
-      ...(config.etcd && { joinCluster: (await import("../cluster/join.ts")).joinCluster }),
+      ...database && { joinCluster: database.join },
       openHistory,
       log,
       audit,
@@ -126,6 +124,19 @@ export async function serve(
     await audit.close?.();
     return EXIT_CODES.ok;
   });
+}
+
+function warnOfExposedSecrets(argv: readonly string[], log: Log): void {
+  if (argv.some((arg) => /^--api-key(=|$)/.test(arg))) {
+    const warning =
+      "Other users on this host can see --api-key in the process list. Use DISTRILOCK_API_KEY or --config.";
+    log.warn("api_key.exposed", { warning });
+  }
+  if (argv.some(hasPostgresPassword)) {
+    const warning = "Other users on this host can see the password of --postgres in the process list. " +
+      "Use DISTRILOCK_POSTGRES or --postgres-password-file.";
+    log.warn("postgres.password_exposed", { warning });
+  }
 }
 
 /**
@@ -202,7 +213,7 @@ function isStartError(error: unknown): error is Error {
     DirectoryError,
     JournalError,
     EarlierFormatError,
-    EtcdFault,
+    KvFault,
     LimitsError,
     MemberError,
     TlsFilesError,
@@ -285,10 +296,10 @@ function formatInfo(event: string, fields: LogFields, { tlsCert }: Config): stri
     return `Waiting up to ${timeout} until ${locks} released. Press Ctrl-C again to stop now.`;
   }
   if (event !== "daemon.ready") return "";
-  const { tcp, http, directory, etcd } = fields;
+  const { tcp, http, directory, etcd, postgres } = fields;
   const secure = tlsCert === null ? "" : "s";
   const at = tcp === null ? `ws${secure}://${http}` : `distrilock${secure}://${tcp}`;
-  const source = directory ?? `etcd (${etcd})`;
+  const source = directory ?? (postgres ? `PostgreSQL (${postgres})` : `etcd (${etcd})`);
   const lines = [`Serving locks from ${source} at ${at}`];
   if (fields.reason) lines.push(`Not using lock files, because ${fields.reason}.`);
   if (http) {
@@ -345,7 +356,7 @@ async function startMember(
   await checkEtcdVersion();
   const { GrpcCalls, GrpcMembership } = await import("../store/etcd/grpc_calls.ts");
   const { clusterOptions } = await import("../cluster/etcd_client.ts");
-  const options = clusterOptions(config, config.limits.etcdCallMs, log);
+  const options = clusterOptions(config, config.limits.storeCallMs, log);
   checkCaBundle(options.tls?.().ca);
   const [ours, ...others] = options.endpoints as [string, ...string[]];
   const own = new GrpcCalls({ ...options, endpoints: [ours] });

@@ -5,12 +5,14 @@
  */
 import { X509Certificate } from "node:crypto";
 import type { Log } from "../runtime/log.ts";
-import { TlsFilesError, withErrorContext } from "../runtime/system_error.ts";
+import { TlsFilesError } from "../runtime/system_error.ts";
 import type { Config } from "../config/config.ts";
-import { EtcdFault } from "../store/etcd/calls.ts";
+import { KvFault } from "../store/kv/calls.ts";
 import { type ClusterOptions, GrpcCalls } from "../store/etcd/grpc_calls.ts";
-import { Keys } from "../store/etcd/keys.ts";
+import { etcdKeys } from "../store/etcd/traits.ts";
+import type { Keys } from "../store/kv/keys.ts";
 import { lookUpMembers, type TlsCredentials } from "../store/etcd/member_socket.ts";
+import { CredentialFiles } from "./credential_files.ts";
 
 /**
  * Creates a client for the configured cluster, which logs an error if the cluster is replaced. Throws the
@@ -31,13 +33,13 @@ export async function withEtcd<T>(
   config: Config,
   work: (calls: GrpcCalls, keys: Keys) => Promise<T>,
 ): Promise<T> {
-  const calls = openCluster(config, config.limits.etcdCallMs);
-  const keys = new Keys(config.etcdPrefix);
+  const calls = openCluster(config, config.limits.storeCallMs);
+  const keys = etcdKeys(config.etcdPrefix);
   try {
     await lookUpMembers(calls.options.endpoints);
     // A read finds a member that responds, because it is retried.
     await calls.list({ key: keys.head, end: `${keys.head}\0`, limit: 1 }).catch((error) => {
-      throw error instanceof EtcdFault && error.ambiguous ? unreachable(config, error) : error;
+      throw error instanceof KvFault && error.ambiguous ? unreachable(config, error) : error;
     });
     return await work(calls, keys);
   } finally {
@@ -46,12 +48,12 @@ export async function withEtcd<T>(
 }
 
 /** Explains to an operator what to do when no etcd member responds. */
-function unreachable({ etcdManaged }: Config, cause: EtcdFault): EtcdFault {
+function unreachable({ etcdManaged }: Config, cause: KvFault): KvFault {
   const advice = etcdManaged
     ? "With --etcd-managed, etcd runs only while the servers do. Start a majority of the servers, and run this command again."
     : "Check --etcd, and that a majority of its members are running.";
   const message = `Cannot reach etcd (${cause.message}). Nothing was changed. ${advice}`;
-  return new EtcdFault(message, { ambiguous: false, reason: cause.reason, cause });
+  return new KvFault(message, { ambiguous: false, reason: cause.reason, cause });
 }
 
 /**
@@ -60,49 +62,15 @@ function unreachable({ etcdManaged }: Config, cause: EtcdFault): EtcdFault {
  */
 export function clusterOptions(config: Config, callMs: number, log?: Log): ClusterOptions {
   const { etcd, etcdCa, etcdCert, etcdKey, etcdUser: name, etcdPasswordFile } = config;
-  const texts = new Map<string, string>();
-  const read = (path: string | null) => {
-    if (path === null) return undefined;
-    return withErrorContext(`Cannot read ${JSON.stringify(path)} for etcd`, () => {
-      // A pipe can be read only once.
-      if (texts.has(path) && !Deno.statSync(path).isFile) return texts.get(path);
-      const text = Deno.readTextFileSync(path).trimEnd();
-      // An empty file is probably being rewritten.
-      if (text === "") throw Object.assign(new Error("the file is empty"), { code: "ENODATA" });
-      texts.set(path, text);
-      return text;
-    });
-  };
+  const files = new CredentialFiles("etcd", log);
   const readTls = () => {
-    const texts = { ca: read(etcdCa), cert: read(etcdCert), key: read(etcdKey) };
+    const texts = { ca: files.read(etcdCa), cert: files.read(etcdCert), key: files.read(etcdKey) };
     checkTls(texts, [etcdCa, etcdCert, etcdKey].filter((path) => path !== null));
     return texts;
   };
-  const tls = reloadable(readTls, log);
-  const password = reloadable(() => read(etcdPasswordFile) ?? "", log);
+  const tls = files.reloadable(readTls);
+  const password = files.reloadable(() => files.read(etcdPasswordFile) ?? "");
   return { endpoints: etcd ?? [], callMs, tls, ...(name === null ? {} : { user: { name, password } }) };
-}
-
-/**
- * Reads credentials now, and returns a function that reloads them. If a reload fails, as it can halfway
- * through a rotation, the function logs a warning and returns the last valid credentials.
- */
-function reloadable<T>(read: () => T, log: Log | undefined): () => T {
-  let last = read();
-  let problem: string | undefined;
-  return () => {
-    try {
-      last = read();
-      problem = undefined;
-    } catch (error) {
-      if (!(error instanceof Error)) throw error;
-      const finding =
-        `Cannot reload the etcd credentials, so the previous ones stay in use. ${error.message}`;
-      if (finding !== problem) log?.warn("etcd.reload_failed", { finding });
-      problem = finding;
-    }
-    return last;
-  };
 }
 
 /** Throws if the PEM data is invalid, or the certificate does not match its key or is server-only. */

@@ -17,7 +17,7 @@ import {
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
 import { isRefused } from "../runtime/system_error.ts";
-import { EtcdFault } from "../store/etcd/calls.ts";
+import { KvFault } from "../store/kv/calls.ts";
 import { type ClusterOptions, GrpcCalls } from "../store/etcd/grpc_calls.ts";
 import { type MemberMetrics, readMemberMetrics } from "../store/etcd/member_metrics.ts";
 
@@ -131,8 +131,8 @@ export class HostMonitor implements Disposable {
       await this.#own.moveLeader(member);
       log.info("etcd.leader_moved", { member });
     } catch (error) {
-      if (!(error instanceof EtcdFault)) throw error;
-      log.warn("etcd.call_failed", { error: error.message });
+      if (!(error instanceof KvFault)) throw error;
+      log.warn("store.call_failed", { error: error.message });
     }
   }
 
@@ -179,7 +179,7 @@ export class HostMonitor implements Disposable {
         path.onResponse(clock.now());
         if (++responses > this.#clients.length / 2) majority.resolve(true);
       } catch (error) {
-        if (!(error instanceof EtcdFault)) throw error;
+        if (!(error instanceof KvFault)) throw error;
         if (isRefused(error)) path.onRefused();
         else if (error.ambiguous) path.onFailure(sentMs);
       }

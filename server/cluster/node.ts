@@ -17,12 +17,13 @@
  *
  * @module
  */
-import { createSecureContext } from "node:tls";
+import { createSecureContext, type SecureContext } from "node:tls";
 import type { Transport, TransportEvents } from "../../client/typescript/transport/transport.ts";
 import { isGob } from "../api/compat/original.ts";
 import { ACTIVE_UNPROTECTED } from "../api/compat/original_proxied.ts";
 import { silenceTimeout } from "../api/native.ts";
 import { WAIT_SLACK_MS } from "../api/protocol_handler.ts";
+import type { PeerAddress } from "../config/config.ts";
 import type { Query } from "../history/entries.ts";
 import type { QueryStandbys } from "../history/queries.ts";
 import { Listener } from "../net/listener.ts";
@@ -36,9 +37,8 @@ import {
   whileIdle,
 } from "../net/socket.ts";
 import { nativeRefusal } from "../net/wrong_port.ts";
-import type { EtcdState } from "../observe/etcd_health.ts";
 import { type ClusterView, PROBE_TIMEOUT_MS } from "../observe/health_monitor.ts";
-import type { HostReport, ServerReport } from "../observe/health_report.ts";
+import type { DatabaseState, HostReport, ServerReport } from "../observe/health_report.ts";
 import { type FastHost, Relief } from "../observe/host_condition.ts";
 import { assert } from "../runtime/assert.ts";
 import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
@@ -94,10 +94,10 @@ export interface NodeOptions {
   /** The node closes it when it stops. */
   readonly election: Election;
   /** Where standbys connect while this daemon is active. */
-  readonly peer: { readonly host: string; readonly listenHost: string; readonly port: number };
+  readonly peer: PeerAddress;
   readonly tls?: NonNullable<ActiveDaemon["tls"]> & { readonly key: string } | undefined;
-  /** Checks etcd's members for the health report. */
-  readonly readEtcd?: (() => Promise<EtcdState>) | undefined;
+  /** Checks the database for the health report. */
+  readonly readDatabase?: (() => Promise<DatabaseState>) | undefined;
   /** Measures this host. The node runs it, and the election disposes of it. */
   readonly monitor?: Pick<HostMonitor, "speed" | "stalledPeers" | "run" | "moveLeader"> | undefined;
   /** If set, this daemon serves no standby. This is called when one joins, and must stop the daemon. */
@@ -153,9 +153,9 @@ export class ClusterNode {
 
   private constructor(context: ServiceContext, options: NodeOptions) {
     const { config, serverName: name, log } = this.#context = context;
-    const { peer: { host, listenHost, port }, tls } = this.#options = options;
+    const { peer, peer: { host }, tls } = this.#options = options;
     const secureContext = tls && createSecureContext({ cert: tls.certificate, key: tls.key });
-    this.#listener = new Listener("peer", { host: listenHost, port }, secureContext);
+    this.#listener = listenForPeers(peer, secureContext);
     // A peer on this host that stops reading is blocked, not gone. If the kernel dropped its connection, the
     // daemon would take that for its exit, and free locks that it still relies on [P-160].
     context.tunePort(this.#listener.addr.port, { keepsStalledPeers: this.#isLocal });
@@ -593,7 +593,7 @@ export class ClusterNode {
       hostCount: this.#context.config.etcdManaged?.length,
       standbys: () => reportsOf(standbys),
       host: () => this.#describeHost(),
-      readEtcd: this.#options.readEtcd,
+      readDatabase: this.#options.readDatabase,
     };
   }
 
@@ -602,7 +602,7 @@ export class ClusterNode {
     const { clock, limits } = this.#context;
     const server = this.#idle.describeServer();
     // Polls have a short timeout, so single ones fail on every standby when another host slows etcd down.
-    const isCutOff = clock.now() > this.#polledMs + limits.etcdCallMs;
+    const isCutOff = clock.now() > this.#polledMs + limits.storeCallMs;
     const error = server.error ?? (isCutOff ? this.#pollFailure : undefined);
     return { ...server, error, ...this.#describeHost() };
   }
@@ -667,6 +667,22 @@ export class ClusterNode {
   #background(work: Promise<unknown>): void {
     const task: Promise<unknown> = work.catch(this.#context.onBroken).finally(() => this.#tasks.delete(task));
     this.#tasks.add(task);
+  }
+}
+
+/** Throws an OS error. */
+function listenForPeers(
+  { listenHost: host, port, isPortOptional }: PeerAddress,
+  tls?: SecureContext,
+): Listener {
+  try {
+    return new Listener("peer", { host, port }, tls);
+  } catch (error) {
+    // Another daemon runs on this host. Any port will do, because the store publishes it.
+    if (isPortOptional && error instanceof Deno.errors.AddrInUse) {
+      return new Listener("peer", { host, port: 0 }, tls);
+    }
+    throw error;
   }
 }
 

@@ -26,17 +26,24 @@ import {
   PEER_PORT,
   type ValueFormat,
 } from "./options.ts";
+import { describePostgres, parsePostgresUrl, type PostgresSettings } from "./postgres_url.ts";
 
 type Value<O> = O extends { readonly form: ValueFormat<infer T> }
   ? T | (O extends { readonly initial: string } ? never : null)
   : never;
 
+/** Where the locks live. */
+export type StoreKind = "directory" | "etcd" | "postgres";
+
 /** The validated configuration. Unset options without a default are null. */
 export type Config =
   & { readonly [K in keyof typeof OPTIONS]: Value<(typeof OPTIONS)[K]> }
   & {
-    /** Empty with etcd. */
+    readonly storeKind: StoreKind;
+    /** Empty on other stores. */
     readonly directory: string;
+    /** The parts of `postgres`. */
+    readonly postgresSettings: PostgresSettings | undefined;
     readonly limits: Limits;
     /** The connection limits that follow from no option. The daemon lowers them to fit its memory. */
     readonly limitsToFit: readonly ConnectionLimit[];
@@ -106,7 +113,27 @@ export function configOf(args: ParsedArgs, env: ReadVariable, readText: (path: s
   const etcd = cluster
     ? [cluster.self, ...otherHosts(cluster)].map((host) => clientUrl(cluster, host))
     : config.etcd;
-  return { ...config, etcd, directory: etcd ? "" : config.directory ?? defaultDirectory(env) };
+  const storeKind = storeKindOf(config);
+  return {
+    ...config,
+    storeKind,
+    etcd,
+    directory: storeKind === "directory" ? config.directory ?? defaultDirectory(env) : "",
+    postgresSettings: config.postgres === null ? undefined : parsePostgresUrl(config.postgres, env),
+  };
+}
+
+function storeKindOf({ etcd, etcdManaged, postgres }: Config): StoreKind {
+  if (etcd || etcdManaged) return "etcd";
+  return postgres === null ? "directory" : "postgres";
+}
+
+/** Returns where the locks are, under the name of the store's kind, for logs and reports. */
+export function locationOf(
+  { etcd, postgresSettings, directory }: Config,
+): Partial<Record<StoreKind, unknown>> {
+  if (postgresSettings) return { postgres: describePostgres(postgresSettings) };
+  return etcd ? { etcd } : { directory };
 }
 
 /**
@@ -201,16 +228,23 @@ function checkStore(config: Config): void {
   const firstNonDefault = (...keys: (keyof typeof OPTIONS)[]) =>
     keys.find((key) => JSON.stringify(config[key]) !== JSON.stringify(valueOf(OPTIONS[key], undefined)));
   if (etcd && hosts) throw new UsageError("Cannot combine --etcd with --etcd-managed.");
+  const kind = storeKindOf(config);
+  if (kind === "etcd" && config.postgres !== null) {
+    throw new UsageError("Cannot combine --postgres with etcd.");
+  }
+  const ofPostgres = firstNonDefault("postgresPasswordFile", "postgresLosslessFailover");
+  if (ofPostgres && kind !== "postgres") {
+    throw new UsageError(`Option ${flagOf(ofPostgres)} requires --postgres.`);
+  }
   const ofMember = hosts ? undefined : firstNonDefault("etcdSelf", "etcdData", "bootstrap");
   if (ofMember) throw new UsageError(`Option ${flagOf(ofMember)} requires --etcd-managed.`);
   const ofCluster = etcd || hosts ? undefined : firstNonDefault("etcdCert", "etcdUser");
   if (ofCluster) throw new UsageError(`Option ${flagOf(ofCluster)} requires --etcd.`);
-  const ofDirectory = etcd || hosts
-    ? firstNonDefault("directory", "keepFiles", "noLockFiles", "force")
-    : undefined;
-  if (ofDirectory) {
+  const ofDirectory = firstNonDefault("directory", "keepFiles", "noLockFiles") ??
+    (kind === "etcd" ? firstNonDefault("force") : undefined);
+  if (ofDirectory && kind !== "directory") {
     throw new UsageError(
-      `Cannot use ${flagOf(ofDirectory)} with --etcd: it applies only to the directory store.`,
+      `Cannot use ${flagOf(ofDirectory)} with --${kind}: it applies only to the directory store.`,
     );
   }
   if (config.noLockFiles && config.keepFiles) {
@@ -286,16 +320,40 @@ export function listeningWarnings(config: Config): string[] {
   return warnings;
 }
 
+/** Where the other daemons reach this one, and the address to bind for that. */
+export interface PeerAddress {
+  readonly host: string;
+  readonly listenHost: string;
+  readonly port: number;
+  /** Whether any other port will do if `port` is in use. */
+  readonly isPortOptional?: boolean;
+}
+
 /**
- * Returns where the daemons on other hosts reach this one, and the address to bind for that. On NFS,
- * `nfsAddress` is the address at which other hosts know this one.
+ * Returns the peer address of a daemon that reaches PostgreSQL from `ownAddress`.
  *
  * @throws {UsageError} if `--peer-address` is required.
  */
-export function peerAddressOf(
-  config: Config,
-  nfsAddress?: string,
-): { host: string; listenHost: string; port: number } {
+export function peerAddressNear(config: Config, ownAddress: string): PeerAddress {
+  const { address, httpAddress } = config;
+  const own = { host: ownAddress, listenHost: ownAddress, port: PEER_PORT, isPortOptional: true };
+  if (!isLoopback(own)) return own;
+  if ([address, httpAddress].every((listen) => listen === null || isLoopback(listen))) {
+    return { ...own, port: 0 };
+  }
+  throw new UsageError(
+    "This server reaches PostgreSQL on its own host, which does not show how the other servers can reach it. " +
+      "Pass --peer-address HOST.",
+  );
+}
+
+/**
+ * Returns the peer address that follows from the options. On NFS, `nfsAddress` is the address at which other
+ * hosts know this one.
+ *
+ * @throws {UsageError} if `--peer-address` is required.
+ */
+export function peerAddressOf(config: Config, nfsAddress?: string): PeerAddress {
   const { address, httpAddress, peerAddress } = config;
   // A helper daemon has no client ports. The clients of `openDirectory` on every host use its peer port.
   if (nfsAddress !== undefined && !address && !httpAddress) {

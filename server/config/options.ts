@@ -12,6 +12,7 @@ import { TEXT_BYTES_MAX } from "../../client/protocol/limits.ts";
 import { type ConfigurableLimit, LIMIT_NAMES, LIMIT_RULES } from "../runtime/limits.ts";
 import { LOG_LEVELS, type LogLevel } from "../runtime/log.ts";
 import { NAME_CLASSES_MAX, type NameClassRule, parseNameClasses } from "../observe/name_classes.ts";
+import { isPostgresUrl } from "./postgres_url.ts";
 
 export interface ValueFormat<T> {
   /** The value's placeholder in help output. Empty for a boolean flag. */
@@ -123,6 +124,15 @@ const URLS: ValueFormat<readonly string[]> = {
   },
 };
 
+const POSTGRES_URL: ValueFormat<string> = {
+  placeholder: "URL",
+  expected:
+    "postgres://USER[:PASSWORD]@HOST[:PORT][,HOST…]/DATABASE, with special characters percent-encoded",
+  isSecret: true,
+  // A secret that comes from a file often ends with a line break.
+  parse: (text) => isPostgresUrl(text.trim()) ? text.trim() : undefined,
+};
+
 const WEBHOOK: ValueFormat<string> = {
   placeholder: "URL",
   expected: "an http:// or https:// URL",
@@ -197,7 +207,7 @@ export const OPTIONS = {
   historyDirectory: {
     form: PATH,
     help:
-      "Local directory for the lock history (default: within --directory or --etcd-data; in memory with NFS or --etcd)",
+      "Local directory for the lock history (default: within --directory or --etcd-data; in memory with NFS, --postgres or --etcd)",
   },
   metricClasses: { form: NAME_CLASSES, help: "Label lock metrics with a class based on the name prefix" },
   libc: { form: PATH, help: "Path to the C library (default: auto-detected)" },
@@ -229,8 +239,23 @@ export const OPTIONS = {
     help:
       "Maximum locks, leases and waiting requests; one account can use three quarters (default: based on memory)",
   },
-  force: { form: SWITCH, initial: "false", help: 'Start even if the directory fails "distrilock doctor"' },
-  /** Null with the directory store. With managed etcd, the daemon's own member comes first. */
+  force: {
+    form: SWITCH,
+    initial: "false",
+    help: 'Start even if the directory fails "distrilock doctor", or PostgreSQL has fsync off',
+  },
+  postgres: {
+    form: POSTGRES_URL,
+    help:
+      "Store locks in this PostgreSQL database. Set DISTRILOCK_POSTGRES instead to keep a password out of the process list",
+  },
+  postgresPasswordFile: { form: PATH, help: "File containing the password for --postgres" },
+  postgresLosslessFailover: {
+    form: SWITCH,
+    initial: "false",
+    help: "Keep locks through a failover of PostgreSQL. Safe only if every promoted replica is synchronous",
+  },
+  /** Null on other stores. With managed etcd, the daemon's own member comes first. */
   etcd: { form: URLS, help: "Store locks in the etcd cluster at these endpoints" },
   etcdManaged: {
     form: MEMBER_HOSTS,
@@ -248,7 +273,7 @@ export const OPTIONS = {
   peerAddress: {
     form: PEER_ADDRESS,
     help:
-      `Where the servers on other hosts reach this one (default: port ${PEER_PORT} of --etcd-self or, on NFS, of --address; otherwise loopback)`,
+      `Where the servers on other hosts reach this one (default: port ${PEER_PORT} of the address that connects to PostgreSQL, of --etcd-self or, on NFS, of --address; otherwise loopback)`,
   },
   etcdPrefix: { form: PREFIX, initial: "distrilock/", help: "Prefix for all etcd keys" },
   etcdCa: { form: PATH, help: "CA certificates (PEM) to trust for etcd, in addition to public CAs" },
@@ -284,13 +309,13 @@ export const LIMIT_OPTIONS: Readonly<Record<string, Option<number>>> = Object.fr
 const HELP_GROUPS: Readonly<Record<string, readonly (keyof typeof OPTIONS | "config")[]>> = {
   "Common options": ["directory", "address", "httpAddress", "config", "logLevel", "notifyUrl"],
   "Security": ["accessKeys", "tlsCert", "tlsKey", "allowOrigin", "auditLog", "insecure"],
-  "High availability (etcd)": [
+  "High availability": ["postgres", "postgresPasswordFile", "postgresLosslessFailover", "peerAddress"],
+  "High availability with etcd": [
     "etcd",
     "etcdManaged",
     "etcdSelf",
     "etcdData",
     "bootstrap",
-    "peerAddress",
     "etcdPrefix",
     "etcdCa",
     "etcdCert",

@@ -14,16 +14,18 @@ import { HistoryThread } from "./thread.ts";
 
 /** Starts the history, unless it is turned off. Problems are logged, and never prevent the daemon's start. */
 export function openHistory(config: Config, libc: Libc | undefined, log: Log): HistoryStorage | undefined {
-  const { historyAge: ageMsMax, historySize: bytesMax, etcd } = config;
+  const { historyAge: ageMsMax, historySize: bytesMax, storeKind } = config;
   if (bytesMax === 0) return undefined;
   const directory = localDirectory(config, libc, log);
-  const isShared = !etcd && directory !== undefined;
+  const isShared = storeKind === "directory" && directory !== undefined;
   return new HistoryThread({ stem: directory && `${directory}/history`, isShared, ageMsMax, bytesMax }, log);
 }
 
 function localDirectory(config: Config, libc: Libc | undefined, log: Log): string | undefined {
   const { historyDirectory: chosen } = config;
-  const own = config.etcd ? managedCluster(config)?.directory : privateDirectoryOf(config.directory);
+  const own = config.storeKind === "directory"
+    ? privateDirectoryOf(config.directory)
+    : managedCluster(config)?.directory;
   const directory = chosen ?? own;
   if (directory === undefined) return undefined;
   const warn = (cause: string) =>

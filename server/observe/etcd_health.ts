@@ -7,7 +7,8 @@
  * @module
  */
 import type { EtcdMemberHealth } from "../../client/protocol/messages.ts";
-import { type EndpointStatus, type MemberStatus, UNREACHABLE_ADVICE } from "../store/etcd/calls.ts";
+import type { EndpointStatus, MemberStatus } from "../store/etcd/member_status.ts";
+import { UNREACHABLE_ADVICE } from "../store/etcd/traits.ts";
 
 /** etcd's default quota for the database. */
 const QUOTA_BYTES = 2 ** 31;

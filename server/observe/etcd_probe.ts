@@ -5,7 +5,8 @@
  * @module
  */
 import { X509Certificate } from "node:crypto";
-import { type EndpointStatus, EtcdFault } from "../store/etcd/calls.ts";
+import type { EndpointStatus } from "../store/etcd/member_status.ts";
+import { KvFault } from "../store/kv/calls.ts";
 import type { Member } from "../store/etcd/gen/etcd_pb.ts";
 import { type ClusterOptions, GrpcCalls } from "../store/etcd/grpc_calls.ts";
 import type { EtcdState } from "./etcd_health.ts";
@@ -88,7 +89,7 @@ export class EtcdProbe implements Disposable {
     if (this.#isClosed) client.close();
     const listing = client.members().catch((error) => {
       // The status has the cause if the member is unreachable.
-      if (error instanceof EtcdFault) return [];
+      if (error instanceof KvFault) return [];
       throw error;
     });
     const [status, members] = await Promise.all([client.status(), listing]);

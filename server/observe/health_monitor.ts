@@ -8,10 +8,10 @@ import type { Health } from "../../client/protocol/messages.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Task, Timers } from "../runtime/deadlines.ts";
 import type { Log } from "../runtime/log.ts";
-import type { EtcdState } from "./etcd_health.ts";
 import type { Notifier } from "./notifier.ts";
 import {
   assessHealth,
+  type DatabaseState,
   type HostReport,
   lastingFindings,
   missingServers,
@@ -23,6 +23,8 @@ import {
 /** A daemon or etcd member that takes longer to respond counts as down. */
 export const PROBE_TIMEOUT_MS = 1_500;
 const INTERVAL_MS = 5_000;
+/** Longer than a rolling deployment runs additional servers. */
+const SURGE_MS = 600_000;
 
 /** What a service can find out about its cluster. */
 export type ClusterView =
@@ -34,7 +36,7 @@ export type ClusterView =
     standbys(): Promise<readonly ServerReport[]>;
     host(): HostReport;
     /** Undefined on a directory. */
-    readonly readEtcd: (() => Promise<EtcdState>) | undefined;
+    readonly readDatabase: (() => Promise<DatabaseState>) | undefined;
   }
   | {
     /** It reports only its own outage, which matters when no daemon is active to report anything. */
@@ -68,6 +70,8 @@ export class HealthMonitor {
   /** The findings of the last periodic checks. */
   #recent: (readonly string[])[] = [];
   #isStopped = false;
+  /** Since when more servers have been running than are expected. */
+  #surgeSinceMs: number | undefined;
   /** The result of the last check. Undefined on a standby, and before the first check. */
   latest: Health | undefined;
   /** Whether the last check found that this server's clock may be wrong. */
@@ -107,14 +111,27 @@ export class HealthMonitor {
     const wallMs = clock.wallMs();
     if (cluster.role !== "active") return assessHealth({ servers: [self()], wallMs });
     const own = { ...self(), ...cluster.host() };
-    const [standbys, etcd] = await Promise.all([cluster.standbys(), cluster.readEtcd?.()]);
+    const [standbys, database] = await Promise.all([cluster.standbys(), cluster.readDatabase?.()]);
     const servers: ServerReport[] = [own, ...standbys];
     this.isClockWrong = wrongClocks(servers).includes(own);
-    const members = cluster.hostCount ? etcd?.members.map(({ name }) => name) : undefined;
+    const members = cluster.hostCount ? database?.etcd?.members.map(({ name }) => name) : undefined;
     const missing = missingServers(saved.get("servers") ?? [], servers.map(({ name }) => name), members);
     for (const name of missing) servers.push({ name, role: "down" });
-    this.#save("servers", servers.map(({ name }) => name));
-    return this.latest = assessHealth({ servers, etcd, hostCount: cluster.hostCount, wallMs });
+    const names = servers.map(({ name }) => name);
+    this.#save("servers", database?.postgres ? this.#withoutSurge(names) : names);
+    return this.latest = assessHealth({ servers, ...database, hostCount: cluster.hostCount, wallMs });
+  }
+
+  /**
+   * Servers without disks are usually redeployed by starting a new one, under a new name, before an old one
+   * stops. If that raised the expected number, the old one would be reported as down for good.
+   */
+  #withoutSurge(names: readonly string[]): readonly string[] {
+    const { saved, clock } = this.#options;
+    const expected = Math.max(saved.get("servers")?.length ?? 0, 2);
+    this.#surgeSinceMs = names.length > expected ? this.#surgeSinceMs ?? clock.now() : undefined;
+    const isSurging = this.#surgeSinceMs !== undefined && clock.now() < this.#surgeSinceMs + SURGE_MS;
+    return isSurging ? names.slice(0, expected) : names;
   }
 
   async #watch(): Promise<void> {

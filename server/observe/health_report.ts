@@ -1,11 +1,14 @@
 /**
- * Decides what the state of the daemons and etcd members means [P-143]. Pure.
+ * Decides what the state of the daemons and of their database means [P-143]. Pure.
  *
  * @module
  */
 import type { EtcdMemberHealth, Health, ServerHealth } from "../../client/protocol/messages.ts";
+import { KvFault } from "../store/kv/calls.ts";
+import type { PostgresState } from "../store/postgres/postgres_calls.ts";
 import { assessEtcd, type EtcdState } from "./etcd_health.ts";
 import type { HostSpeed } from "./host_condition.ts";
+import { describePostgresHealth, postgresWarnings } from "./postgres_health.ts";
 
 /** Far more than the time between the reports of one check. */
 const CLOCK_DIFFERENCE_MS_MAX = 10_000;
@@ -27,17 +30,23 @@ export interface ServerReport extends ServerHealth, HostReport {
   readonly accessKeys?: string;
 }
 
-export interface Observation {
-  readonly servers: readonly ServerReport[];
-  /** Undefined without etcd. */
+/** What a check of the database has found. Only the kind that is in use is defined. */
+export interface DatabaseState {
   readonly etcd?: EtcdState | undefined;
+  readonly postgres?: PostgresState | KvFault | undefined;
+}
+
+export interface Observation extends DatabaseState {
+  readonly servers: readonly ServerReport[];
   /** With managed etcd, the number of hosts. It reveals a daemon that has never reached the active one. */
   readonly hostCount?: number | undefined;
   readonly wallMs: number;
 }
 
 /** Findings are compared between checks, so their texts contain no figures that keep changing. */
-export function assessHealth({ servers: reports, etcd, hostCount = 0, wallMs }: Observation): Health {
+export function assessHealth(
+  { servers: reports, etcd, postgres, hostCount = 0, wallMs }: Observation,
+): Health {
   const problems = differences(reports);
   const warnings: string[] = [];
   // If every host is slow, none is to blame, and stopping one makes nothing worse.
@@ -63,6 +72,9 @@ export function assessHealth({ servers: reports, etcd, hostCount = 0, wallMs }: 
     problems.push("etcd has fewer than three voting members, so it has none to spare.");
   }
   problems.push(...stalledConnections(reports, etcd));
+  const primary = postgres instanceof KvFault ? undefined : postgres;
+  if (postgres instanceof KvFault) problems.push("PostgreSQL has not responded to the health check.");
+  if (primary) warnings.push(...postgresWarnings(primary).map(({ text }) => `${text}.`));
   const byName = (one: { name: string }, other: { name: string }) => one.name.localeCompare(other.name);
   return {
     state: problems.length > 0 ? "degraded" : "healthy",
@@ -71,6 +83,7 @@ export function assessHealth({ servers: reports, etcd, hostCount = 0, wallMs }: 
     failuresTolerated: etcd && failuresTolerated(servers, members),
     servers: servers.toSorted(byName),
     etcdMembers: members.toSorted(byName),
+    postgres: primary && describePostgresHealth(primary),
   };
 }
 

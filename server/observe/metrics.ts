@@ -213,6 +213,24 @@ export const METRICS: readonly Metric[] = [
     "The limit on each member's database, from etcd 3.6.",
     ({ etcdMembers }) => etcdMembers.map(({ name, quotaBytes }) => [quotaBytes, name]),
   ),
+  healthGauge(
+    "postgres_timeline",
+    [],
+    "The timeline of PostgreSQL's primary, which rises with each failover.",
+    ({ postgres }) => [[postgres?.timeline]],
+  ),
+  healthGauge(
+    "postgres_synchronous",
+    ["lossless"],
+    "1 if PostgreSQL's commits wait for a replica. The label shows --postgres-lossless-failover.",
+    ({ postgres }) => postgres ? [[Number(postgres.synchronous), `${postgres.lossless}`]] : [],
+  ),
+  healthGauge(
+    "postgres_table_bytes",
+    [],
+    "The size of the table in PostgreSQL.",
+    ({ postgres }) => [[postgres?.tableBytes]],
+  ),
   gauge("connections", "Open connections, including closing ones.", ({ connections }) => connections.size),
   gauge(
     "connection_descriptors_ratio",

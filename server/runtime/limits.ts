@@ -53,7 +53,7 @@ export const LIMIT_RULES = {
     10_000,
     2_000,
     HEARTBEAT_MS_MAX,
-    "How long locks without a grace period stay valid after the server loses contact with etcd or NFS",
+    "How long locks without a grace period stay valid after the server loses contact with PostgreSQL, etcd or NFS",
   ],
 } satisfies Record<string, LimitRule>;
 
@@ -89,8 +89,8 @@ const FIXED_LIMITS = {
   eventReplayMax: 256,
   /** How long a disconnected event stream can be resumed [H-16]. */
   eventReplayMs: 10_000,
-  /** Timeout of an etcd call, and how long a silent active daemon is given before a standby takes over. */
-  etcdCallMs: 2_000,
+  /** Timeout of a call to the database, and how long a silent active daemon is left in place. */
+  storeCallMs: 2_000,
 };
 
 export type ConfigurableLimit = keyof typeof LIMIT_RULES;
@@ -104,7 +104,7 @@ export function completeLimits(configured: Pick<Limits, ConfigurableLimit>): Lim
     ...configured,
     ...FIXED_LIMITS,
     detachedSessionsMax: Math.max(FIXED_LIMITS.detachedSessionsMax, configured.connectionsMax),
-    etcdCallMs: Math.max(FIXED_LIMITS.etcdCallMs, Math.floor(configured.clusterValidityMs / 5)),
+    storeCallMs: Math.max(FIXED_LIMITS.storeCallMs, Math.floor(configured.clusterValidityMs / 5)),
   };
 }
 

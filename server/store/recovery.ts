@@ -33,6 +33,7 @@ const CAUSES: Readonly<Record<RecoveryCause, string>> = {
   restore: "a restore from a backup",
   rollback: "a rollback of the store",
   quorum: "a forced etcd quorum",
+  failover: "a failover of the database",
 };
 
 /** What is known about a loss. */

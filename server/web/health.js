@@ -1,9 +1,10 @@
 /**
- * The health of the servers and etcd members. It fills `#health`, and `#health-problems` in the summary.
+ * The health of the servers and of their database. It fills `#health`, and `#health-problems` in the summary.
  *
  * @module
  */
 /** @import { EtcdMemberHealth, Health, ServerHealth } from "../../client/protocol/messages.ts" */
+/** @import { PostgresHealth } from "../../client/protocol/messages.ts" */
 /** @import { Api } from "./api.js" */
 import { ApiError } from "./api.js";
 import { byId, element, replaceAll } from "./element.js";
@@ -81,6 +82,7 @@ function sectionOf(health, error) {
     element("div", { class: "head" }, element("h2", {}, "Health"), status),
     tableOf("Server", "Certificate", health.servers.map((server) => rowOf(server, certificateOf(server)))),
     tableOf("etcd member", "Database", health.etcdMembers.map((member) => rowOf(member, databaseOf(member)))),
+    tableOf("PostgreSQL server", "A failover", health.postgres ? [postgresRowOf(health.postgres)] : []),
   ];
 }
 
@@ -97,7 +99,7 @@ function tableOf(kind, detail, rows) {
 }
 
 /**
- * @param {ServerHealth | EtcdMemberHealth} member
+ * @param {Pick<ServerHealth, "name" | "version" | "error"> & { role: string }} member
  * @param {string} detail
  */
 function rowOf({ name, role, version = "–", error }, detail) {
@@ -110,6 +112,11 @@ function rowOf({ name, role, version = "–", error }, detail) {
     element("td", {}, version),
     element("td", {}, detail),
   );
+}
+
+/** @param {PostgresHealth} primary */
+function postgresRowOf({ name, version, lossless }) {
+  return rowOf({ name, role: "primary", version }, lossless ? "keeps locks" : "ends locks");
 }
 
 /** @param {ServerHealth} server */

@@ -9,6 +9,7 @@
 import { createRequire } from "node:module";
 import process from "node:process";
 import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
 import type { Client, ConnectOptions, Lock } from "../../client/mod.ts";
 import { openEtcdLock, openZooKeeper, type Section } from "./lock_services.ts";
 
@@ -34,6 +35,13 @@ const RETRY_MS = 10;
 
 const body = async () => {};
 const openRedis = (options = {}) => new (require("ioredis").Redis)(port, HOST, options);
+
+/** All connections of a workload share one pool, because PostgreSQL limits their number. */
+let sharedPool: ReturnType<typeof require>;
+function openPool() {
+  const address = { host: HOST, port, user: "test", database: "postgres" };
+  return sharedPool ??= new (require("pg").Pool)({ ...address, max: 64, idleTimeoutMillis: 0 });
+}
 
 function openRedlock(enableAutoPipelining: boolean): Section {
   const options = { retryCount: -1, retryDelay: RETRY_MS, retryJitter: RETRY_MS / 2 };
@@ -64,8 +72,7 @@ const LIBRARIES = {
     };
   },
   pg(): Section {
-    const address = { host: HOST, port, user: "test", database: "postgres" };
-    const pool = new (require("pg").Pool)({ ...address, max: 64, idleTimeoutMillis: 0 });
+    const pool = openPool();
     const call = (name: string) => ({ name, text: `SELECT ${name}(hashtextextended($1, 0))` });
     return async (name) => {
       const connection = await pool.connect();
@@ -73,6 +80,22 @@ const LIBRARIES = {
       await body();
       await connection.query(call("pg_advisory_unlock"), [name]);
       connection.release();
+    };
+  },
+  /** Takes a row unless it is still locked, and then lets it expire, as ShedLock does. */
+  async "pg-row"(): Promise<Section> {
+    const pool = openPool();
+    await pool.query("CREATE TABLE IF NOT EXISTS locks (name text PRIMARY KEY, until timestamptz NOT NULL)");
+    const acquire = {
+      name: "acquire",
+      text: "INSERT INTO locks VALUES ($1, now() + '30 s') " +
+        "ON CONFLICT (name) DO UPDATE SET until = excluded.until WHERE locks.until <= now()",
+    };
+    const release = { name: "release", text: "UPDATE locks SET until = now() WHERE name = $1" };
+    return async (name) => {
+      while ((await pool.query(acquire, [name])).rowCount === 0) await sleep(RETRY_MS);
+      await body();
+      await pool.query(release, [name]);
     };
   },
   "etcd-lock": () => openEtcdLock(HOST, port),

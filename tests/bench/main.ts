@@ -13,6 +13,7 @@ import { hasGo } from "../support/go.ts";
 import { type ManagedHost, ManagedHosts } from "../support/etcd/managed_hosts.ts";
 import { POSTGRES } from "../support/fencing/postgres_server.ts";
 import { REDIS_SERVER } from "../support/fencing/redis_server.ts";
+import { NO_POSTGRES } from "../support/postgres/server.ts";
 import { hasTool } from "../support/tools.ts";
 import type { Commands, Library, Workload } from "./application.ts";
 import { measureHistoryQueries } from "./history.ts";
@@ -28,6 +29,7 @@ import {
 import { comparisonTable, format, markdownTable, type Row, saveChart, saveSection } from "./report.ts";
 
 const NEW_NAMES = { title: "64 tasks, a new name every time", tasks: 64, names: "new" } as const;
+const CONNECTIONS = { ...NEW_NAMES, title: "64 connections", connections: 64 };
 const ONE_TASK = { title: "1 task, a new name every time", tasks: 1, names: "new" } as const;
 const WORKLOADS: readonly (Workload & { readonly title: string })[] = [
   { title: "64 tasks, one name each", tasks: 64, names: "own" },
@@ -171,7 +173,6 @@ async function startCluster(bed: Testbed, size: 1 | 3): Promise<Application> {
 }
 
 async function measureEtcd(): Promise<string> {
-  const connections = { ...NEW_NAMES, title: "64 connections", connections: 64 };
   const rows: Row[] = [];
   for (const size of [1, 3] as const) {
     await using bed = new Testbed();
@@ -181,11 +182,23 @@ async function measureEtcd(): Promise<string> {
       ...size === 1 && HAS_ZOOKEEPER && { ZooKeeper: start(bed, "zookeeper", await bed.zooKeeper()) },
     };
     const workloads = size === 1
-      ? [NEW_NAMES, connections, ...WORKLOADS.slice(2)]
-      : [{ ...connections, title: "64 connections, three hosts" }];
+      ? [NEW_NAMES, CONNECTIONS, ...WORKLOADS.slice(2)]
+      : [{ ...CONNECTIONS, title: "64 connections, three hosts" }];
     rows.push(...await measure(systems, workloads));
   }
   return comparisonTable(rows, "etcd's lock");
+}
+
+async function measurePostgres(bed: Testbed): Promise<string> {
+  const database = await bed.postgres();
+  const daemon = await bed.daemon(current, ["--postgres", database.url]);
+  const systems = {
+    distrilock: start(bed, "distrilock", { ...daemon, pids: [...daemon.pids, ...database.pids] }),
+    "advisory locks": start(bed, "pg", await bed.postgres()),
+    "a row per lock": start(bed, "pg-row", await bed.postgres()),
+  };
+  const rows = await measure(systems, [NEW_NAMES, CONNECTIONS, ...WORKLOADS.slice(2)]);
+  return comparisonTable(rows, "advisory locks");
 }
 
 /** What can happen to the host that has both the active daemon and the etcd leader. */
@@ -206,9 +219,13 @@ async function survive(bed: Testbed, server: Server, count: number, fault: () =>
   return [count.toLocaleString("en"), `${(worstMs / 1_000).toFixed(1)} s`, lost.toLocaleString("en")];
 }
 
-async function surviveOnDirectory(count: number, hasStandby: boolean): Promise<string[]> {
+async function surviveKill(
+  store: "directory" | "postgres",
+  count: number,
+  hasStandby: boolean,
+): Promise<string[]> {
   await using bed = new Testbed();
-  const flags = ["--directory", bed.directory()];
+  const flags = [`--${store}`, store === "postgres" ? (await bed.postgres()).url : bed.directory()];
   const daemon = await bed.daemon(current, flags);
   const otherPorts = hasStandby ? [(await bed.daemon(current, flags)).port] : [];
   return await survive(bed, { ...daemon, otherPorts }, count, async () => {
@@ -233,8 +250,9 @@ async function measureFailover(): Promise<string> {
     const server = { port: host.tcpPort, otherPorts, pids: [] };
     rows.push([title, ...await survive(bed, server, count, () => HOST_FAULTS[title](host))]);
   }
-  rows.push(["Directory: SIGKILL, with a standby", ...await surviveOnDirectory(2_000, true)]);
-  rows.push(["Directory: SIGKILL and restart", ...await surviveOnDirectory(100_000, false)]);
+  rows.push(["PostgreSQL: SIGKILL, with a standby", ...await surviveKill("postgres", 2_000, true)]);
+  rows.push(["Directory: SIGKILL, with a standby", ...await surviveKill("directory", 2_000, true)]);
+  rows.push(["Directory: SIGKILL and restart", ...await surviveKill("directory", 100_000, false)]);
   return markdownTable(["Fault", "Locks held", "Pause", "Locks lost"], rows);
 }
 
@@ -310,8 +328,9 @@ const SECTIONS = [
     run: measureJava,
     missing: REDIS_SERVER && hasTool("mvn") ? undefined : "Redis or Maven is not installed",
   },
+  { name: "postgres", run: measurePostgres, missing: NO_POSTGRES },
   { name: "etcd", run: measureEtcd, missing: NO_ETCD },
-  { name: "failover", run: measureFailover, missing: NO_ETCD ?? NO_ETCDCTL },
+  { name: "failover", run: measureFailover, missing: NO_ETCD ?? NO_ETCDCTL ?? NO_POSTGRES },
   { name: "history", run: measureHistory, missing: undefined },
   { name: "scale", run: measureScale, missing: undefined },
 ];

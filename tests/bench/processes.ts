@@ -148,10 +148,11 @@ export class Testbed extends AsyncDisposableStack {
     return { port, pids: [this.use(await startRedis(this.directory(), flags)).pid] };
   }
 
-  async postgres(): Promise<Server> {
+  async postgres(): Promise<Server & { readonly url: string }> {
     const port = freePorts(1)[0]!;
-    const settings = ["listen_addresses=127.0.0.1", `port=${port}`];
-    return { port, pids: [this.use(await startPostgres(this.directory(), settings)).pid] };
+    const settings = ["listen_addresses=127.0.0.1", `port=${port}`, "fsync=on"];
+    const url = `postgres://test@127.0.0.1:${port}/postgres`;
+    return { url, port, pids: [this.use(await startPostgres(this.directory(), settings)).pid] };
   }
 
   /** Starts etcd. The leader comes first, which is the best case for its clients. */

@@ -1,19 +1,24 @@
 /**
- * The daemons and etcd members of a run: real processes with default options, connected through proxies.
+ * The daemons and database servers of a run: real processes with default options, connected through proxies.
  *
  * @module
  */
 import { fileURLToPath } from "node:url";
 import { connect, LockError } from "../../client/mod.ts";
 import { freePorts } from "../support/ports.ts";
+import { PostgresPair } from "../support/postgres/pair.ts";
+import { urlOf as postgresUrlOf } from "../support/postgres/server.ts";
 import { hasTool } from "../support/tools.ts";
 import { LOOPBACK, Network } from "./network.ts";
 import type { RealWorld } from "./world.ts";
 
-export const DAEMON_COUNTS = { etcd: 3, local: 2, directory: 2 };
+export const DAEMON_COUNTS = { etcd: 3, postgres: 3, local: 2, directory: 2 };
 export type Store = keyof typeof DAEMON_COUNTS;
 /** Clients are spread over these hosts, each of which has its own links to the daemons. */
 export const CLIENT_HOSTS = ["clients0", "clients1", "clients2"];
+
+/** The names of the servers of {@link Cluster.postgres} in the network. */
+export const POSTGRES_HOSTS = ["postgres0", "postgres1"];
 
 const MAIN = fileURLToPath(new URL("../../server/main.ts", import.meta.url));
 const REDIRECT = fileURLToPath(new URL("./redirect.ts", import.meta.url));
@@ -98,6 +103,8 @@ export class Cluster {
   readonly network = new Network();
   readonly members: readonly Node[];
   readonly daemons: readonly Node[];
+  /** Replication is synchronous, so no failover may cost a lock. */
+  readonly postgres: PostgresPair | undefined;
   /** For each of {@link CLIENT_HOSTS}, its proxies to the daemons. */
   readonly routes: readonly (readonly Ports[])[];
   /** The daemon that last became active and the member that last became leader, according to their logs. */
@@ -117,6 +124,7 @@ export class Cluster {
       });
     this.#memberPorts = allocate("etcd", store === "etcd" ? 3 : 0);
     this.#daemonPorts = allocate("daemon", DAEMON_COUNTS[store]);
+    this.postgres = store === "postgres" ? new PostgresPair({ isSynchronous: true }) : undefined;
     this.members = this.#createMembers();
     this.daemons = this.#createDaemons();
     this.routes = CLIENT_HOSTS.map((host) =>
@@ -131,10 +139,17 @@ export class Cluster {
     return [...this.members, ...this.daemons];
   }
 
+  async start(): Promise<void> {
+    await this.postgres?.start();
+    for (const name of POSTGRES_HOSTS) this.network.setRunning(name, true);
+    for (const node of this.nodes) node.start();
+  }
+
   /** Kills all processes for good. */
   async kill(): Promise<void> {
     this.isOver = true;
     await Promise.all(this.nodes.map((node) => node.stop("SIGKILL")));
+    await this.postgres?.disposeAsync();
   }
 
   readLogs(): void {
@@ -144,6 +159,10 @@ export class Cluster {
       this.world.check(
         !text.includes("store.journal_damaged"),
         `[I-21] ${daemon.name} reports a damaged journal`,
+      );
+      this.world.check(
+        !text.includes('"store.recovery"'),
+        `${daemon.name} has paused its grants without a loss`,
       );
       if (!text.includes('"cluster.active"')) continue;
       this.active = daemon;
@@ -201,20 +220,17 @@ export class Cluster {
         ...[`--address=${LOOPBACK}:${port}`, `--http-address=${LOOPBACK}:${httpPort}`],
       ];
       const deno = [Deno.execPath(), "run", "-A"];
-      if (store !== "etcd") {
+      if (store === "local" || store === "directory") {
         const flags = [
           `--directory=${this.directory}/locks`,
           ...store === "local" ? ["--no-lock-files"] : [],
         ];
         return new Node(this, name, [...deno, ...serve, ...flags]);
       }
-      const endpoints = this.#memberPorts.map((member) =>
-        urlOf(network.route(name, member.name, member.port))
-      );
       const proxies = this.#daemonPorts.filter((other) => other.name !== name)
         .map((other) => [other.peerPort, network.route(name, other.name, other.peerPort)]);
       const flags = [
-        `--etcd=${endpoints}`,
+        ...this.#databaseFlags(name),
         `--peer-address=${LOOPBACK}:${peerPort}`,
         `--history-directory=${this.directory}/${name}-history`,
       ];
@@ -222,6 +238,20 @@ export class Cluster {
         CHAOS_PROXIES: JSON.stringify(Object.fromEntries(proxies)),
       });
     });
+  }
+
+  #databaseFlags(daemon: string): string[] {
+    const { network, postgres } = this;
+    if (!postgres) {
+      return [
+        `--etcd=${this.#memberPorts.map(({ name, port }) => urlOf(network.route(daemon, name, port)))}`,
+      ];
+    }
+    const servers = postgres.servers.map(({ port }, index) => ({
+      host: LOOPBACK,
+      port: network.route(daemon, POSTGRES_HOSTS[index]!, port),
+    }));
+    return [`--postgres=${postgresUrlOf(servers)}`, "--postgres-lossless-failover"];
   }
 }
 

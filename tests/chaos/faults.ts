@@ -4,12 +4,13 @@
  * @module
  */
 import type { Random } from "../support/model/environment.ts";
-import { CLIENT_HOSTS, type Cluster, type Node } from "./cluster.ts";
+import type { PostgresPair } from "../support/postgres/pair.ts";
+import { CLIENT_HOSTS, type Cluster, type Node, POSTGRES_HOSTS } from "./cluster.ts";
 
 export interface Fault {
   readonly name: string;
   /** The processes that receive signals. Simultaneous faults must not share any. */
-  readonly nodes: readonly Node[];
+  readonly nodes: readonly (Node | PostgresPair)[];
   /** Resolves once the fault is over, which takes at least `ms`. */
   inject(ms: number): Promise<unknown>;
 }
@@ -31,6 +32,7 @@ export function chooseFault(cluster: Cluster, random: Random, current?: Fault): 
     cut(cluster, [host], "the daemons", daemons),
     reset(cluster, daemon.name),
     ...cluster.store === "etcd" ? etcdFaults(cluster, daemon, choose(cluster.leader, cluster.members)) : [],
+    ...cluster.postgres ? postgresFaults(cluster, cluster.postgres, daemon) : [],
   ];
   const start = random.below(faults.length);
   return [...faults.slice(start), ...faults].find(({ nodes }) =>
@@ -50,6 +52,51 @@ function etcdFaults(cluster: Cluster, daemon: Node, member: Node): Fault[] {
     cut(cluster, [daemon.name], "etcd", members!),
     cut(cluster, [daemon.name], "the other daemons", daemons!),
     cut(cluster, [member.name], "the other members", members!),
+  ];
+}
+
+function postgresFaults(cluster: Cluster, pair: PostgresPair, daemon: Node): Fault[] {
+  const { world } = cluster;
+  const daemons = cluster.daemons.map(({ name }) => name);
+  const fault = (name: string, inject: Fault["inject"]): Fault => ({ name, nodes: [pair], inject });
+  const restart = (role: "primary" | "other", how: "crash" | "stop") => async (ms: number) => {
+    await Promise.all([pair[role][how](), world.sleep(ms)]);
+    await pair[role].start();
+  };
+  const interruptCommits = async (how: "cancel" | "terminate", ms: number) => {
+    for (const endMs = world.nowMs + ms; world.nowMs < endMs; await world.sleep(100)) {
+      await pair.primary.query(
+        `select pg_${how}_backend(pid) from pg_stat_activity where wait_event = 'SyncRep'`,
+      );
+    }
+  };
+  // The daemons see commits that the replica never gets, and the former primary goes on answering them.
+  const depose = (how: "cancel" | "terminate") => async (ms: number) => {
+    await pair.stopReplication();
+    await interruptCommits(how, ms / 2);
+    await pair.promote();
+    await world.sleep(ms / 2);
+    await pair.rejoin();
+  };
+  return [
+    fault("crash the primary", restart("primary", "crash")),
+    fault("restart the primary", restart("primary", "stop")),
+    fault("crash the replica", restart("other", "crash")),
+    fault("freeze the primary", async (ms) => {
+      pair.primary.signal("SIGSTOP");
+      await world.sleep(ms);
+      pair.primary.signal("SIGCONT");
+    }),
+    fault("crash the primary and fail over", async (ms) => {
+      await Promise.all([pair.primary.crash(), world.sleep(ms)]);
+      await pair.promote();
+      await pair.rejoin();
+    }),
+    fault("cancel commits and fail over", depose("cancel")),
+    fault("terminate commits and fail over", depose("terminate")),
+    cut(cluster, [daemon.name], "everything else", [...CLIENT_HOSTS, ...daemons, ...POSTGRES_HOSTS]),
+    cut(cluster, [daemon.name], "PostgreSQL", POSTGRES_HOSTS),
+    cut(cluster, [daemon.name], "the other daemons", daemons),
   ];
 }
 
@@ -94,7 +141,7 @@ function reset({ network, world, nodes }: Cluster, name: string): Fault {
     nodes: [],
     async inject(ms) {
       for (const endMs = world.nowMs + ms; world.nowMs < endMs; await world.sleep(1_000)) {
-        network.reset([[name], [...CLIENT_HOSTS, ...nodes.map((node) => node.name)]]);
+        network.reset([[name], [...CLIENT_HOSTS, ...POSTGRES_HOSTS, ...nodes.map((node) => node.name)]]);
       }
     },
   };

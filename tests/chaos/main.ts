@@ -1,5 +1,5 @@
 /**
- * The chaos test: real daemons, etcd members and clients under random faults, judged by the simulator's
+ * The chaos test: real daemons, databases and clients under random faults, judged by the simulator's
  * checker. See `docs/internals/testing.md`.
  *
  * Source: etcd's robustness tests (`tests/robustness` in its repository).
@@ -9,6 +9,7 @@
 import { parseArgs } from "node:util";
 import { durationMs } from "../../client/protocol/duration.ts";
 import { Random } from "../support/model/environment.ts";
+import { NO_POSTGRES } from "../support/postgres/server.ts";
 import { hasTool } from "../support/tools.ts";
 import { type Feature, FEATURES } from "../support/model/workload.ts";
 import { BackgroundLocks } from "./background.ts";
@@ -187,7 +188,7 @@ class Run {
     this.#say(
       `Starting ${cluster.nodes.map(({ name }) => name).join(", ")} (--store ${store} --seed ${seed})`,
     );
-    for (const node of cluster.nodes) node.start();
+    await cluster.start();
     await cluster.untilServing("The daemons do not start");
     await this.#background.start();
     if (locks > 0) this.#say(`Holding ${locks} locks in the background`);
@@ -261,6 +262,10 @@ if (options.store === "etcd" && !hasTool("etcd")) {
   console.error(
     "Cannot run --store etcd: etcd is not on the PATH. Install etcd 3.5, or pass --store directory.",
   );
+  Deno.exit(69);
+}
+if (options.store === "postgres" && NO_POSTGRES) {
+  console.error(`Cannot run --store postgres: ${NO_POSTGRES}.`);
   Deno.exit(69);
 }
 Deno.env.set("NO_PROXY", LOOPBACK);

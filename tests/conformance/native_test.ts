@@ -23,7 +23,7 @@ rule("[P-10] hello opens a session and returns the version, guarantee and limits
     limits: { frameBytesMax: 1_048_576, locksPerSessionMax: 10_000 },
     heartbeatMs: 15_000,
     now: 0,
-    ...GUARANTEE === "quorum" && { validFor: 10_000 },
+    ...GUARANTEE !== "local" && { validFor: 10_000 },
   });
 });
 

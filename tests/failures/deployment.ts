@@ -7,11 +7,13 @@ import { equal } from "node:assert/strict";
 import type { Port } from "../support/faults/net_namespaces.ts";
 import { runbookBlock } from "../support/guides.ts";
 import type { Lab, LabHost } from "../support/lab.ts";
+import type { PostgresPair } from "../support/postgres/pair.ts";
 
 /** The installations, each with its name in the documentation. */
 export const STORES = {
   "single": "one server",
   "standby": "local standby",
+  "postgres": "PostgreSQL",
   "managed-etcd": "managed etcd",
   "external-etcd": "external etcd",
   "nfs": "NFS",
@@ -52,10 +54,15 @@ export interface Deployment {
   /** Disposing it removes the installation. */
   readonly lab: Lab;
   readonly servers: readonly Server[];
-  /** What the store cannot work without: a majority of etcd's members, or the file server. */
+  /**
+   * What the store cannot work without: PostgreSQL's primary, a majority of etcd's members, or the file
+   * server.
+   */
   readonly storeServices: readonly Service[];
   /** Every host that has a part of the store but no server. */
   readonly storePorts: readonly Port[];
+  /** PostgreSQL's replica. */
+  readonly replica?: Pick<PostgresPair, "stopReplication" | "promote" | "rejoin">;
   readonly balancer?: { readonly port: Port; readonly url: string; readonly origin: string };
   /** Resolves to the active server, after moving any other roles there that make its loss worse. */
   prepareActive(): Promise<Server>;
@@ -65,6 +72,8 @@ export interface Deployment {
   damageJournal?(): Promise<void>;
   /** Reverts the setting that the guides recommend against stalled connections to the store. */
   useSystemDefaults?(): Promise<Undo>;
+  /** Lets PostgreSQL's replica fall behind, and restarts the servers without the option that denies it. */
+  useAsynchronousReplication?(): Promise<Undo>;
 }
 
 /** Returns a server that the systemd unit `unit` runs. `tcpPort` is followed by its HTTP port. */
@@ -83,8 +92,9 @@ export function systemdServer(host: LabHost, unit = "distrilock", tcpPort = 1312
     async start() {
       // The trials restart a server more often than its unit allows.
       const start = `systemctl reset-failed ${unit} || true; systemctl start --no-block ${unit}`;
-      // A start is part of an outage, and would take three times as long on CPUs that the other stores' trials
-      // keep busy. A service has a session of its own, so its priority is that of its autogroup (sched(7)).
+      // A start is part of an outage, and would take three times as long on CPUs that the other stores'
+      // trials keep busy. A service has a session of its own, so its priority is that of its autogroup
+      // (sched(7)).
       await host.must(`${start}; sleep 0.1; pid=$(systemctl show -P MainPID ${unit})
         renice -n -15 $pid || true; echo -15 >/proc/$pid/autogroup || true`);
     },

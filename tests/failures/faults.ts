@@ -18,8 +18,8 @@ import type { Scene } from "./trial.ts";
 export const LONG_MS = 33_000;
 /** The time that a daemon may take from its start until it serves. */
 const STARTUP_MS = 1_000;
-/** Restarted etcd members have no majority until they have also elected a leader. */
-const ETCD_STARTUP_MS = 2_200;
+/** A restarted database cannot commit until it has also elected a leader, or its replica has reconnected. */
+const DATABASE_STARTUP_MS = 2_200;
 /** A slow host has given up its roles after this time. */
 const HANDOVER_MS = 23_000;
 const TAKEOVER_MS_MAX = 120_000;
@@ -132,14 +132,28 @@ export async function fillDisk({ deployment, expectRefusal }: Scene): Promise<vo
   await free();
 }
 
-/** Kills etcd's majority or the file server, and checks that requests end meanwhile. */
+/** Kills what the store cannot work without, and checks that requests end meanwhile. */
 export async function interruptStore({ deployment, expectRefusal }: Scene, ms: number): Promise<void> {
-  const startupMs = deployment.store.endsWith("etcd") ? ETCD_STARTUP_MS : STARTUP_MS;
+  const startupMs = deployment.store === "nfs" ? STARTUP_MS : DATABASE_STARTUP_MS;
   // The request takes up to 3 s, and must end before the store is started again.
   const delayMs = Math.min(3_000, ms - startupMs - 3_000);
   // A client that gets no response to its pings disconnects, and then has no server that could refuse.
   const refusal = sleep(delayMs).then(() => expectRefusal(["STORE_UNAVAILABLE", "UNREACHABLE"]));
   await Promise.all([interrupt(deployment.storeServices, "kill", ms, startupMs), refusal]);
+}
+
+/** Loses the host of PostgreSQL's primary for good, and promotes the replica so that it serves after `ms`. */
+export async function failOverDatabase(
+  { deployment: { storeServices, replica } }: Scene,
+  ms: number,
+): Promise<void> {
+  const [primary] = storeServices;
+  await Promise.all([
+    dropPackets([primary!.port], ms + 5_000),
+    primary!.kill(),
+    sleep(ms - STARTUP_MS).then(() => replica!.promote()),
+  ]);
+  await replica!.rejoin();
 }
 
 /** Damages the journal of a server that has crashed, and checks that the server refuses it until a repair. */

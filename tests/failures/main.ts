@@ -10,12 +10,14 @@ import { NO_GUEST } from "../e2e/nfs/guests.ts";
 import { NO_ETCD } from "../support/etcd/etcd_cluster.ts";
 import { NO_ETCDCTL } from "../support/etcd/etcd_operator.ts";
 import { NO_MACHINES } from "../support/machines.ts";
+import { NO_POSTGRES } from "../support/postgres/server.ts";
 import { hasTool } from "../support/tools.ts";
 import { type Deployment, type Store, STORES } from "./deployment.ts";
 import { deployExternalEtcd, deployManagedEtcd } from "./etcd.ts";
 import { buildDrivers } from "./holders.ts";
 import { deployLocal } from "./local.ts";
 import { deployNfs } from "./nfs.ts";
+import { deployPostgres } from "./postgres.ts";
 import { describe, type Measurement, savePages } from "./report.ts";
 import { ROWS } from "./table.ts";
 import { runTrial, type Trial } from "./trial.ts";
@@ -28,6 +30,7 @@ const USAGE = `Usage: deno task failures [--store ${
 const DEPLOY: Readonly<Record<Store, () => Promise<Deployment>>> = {
   "single": () => deployLocal("single"),
   "standby": () => deployLocal("standby"),
+  "postgres": deployPostgres,
   "managed-etcd": deployManagedEtcd,
   "external-etcd": deployExternalEtcd,
   "nfs": deployNfs,
@@ -76,6 +79,7 @@ function findMissing(stores: readonly Store[]): string[] {
   const reasons = [
     NO_MACHINES,
     stores.some((store) => store.endsWith("etcd")) ? NO_ETCD ?? NO_ETCDCTL : undefined,
+    stores.includes("postgres") ? NO_POSTGRES : undefined,
     stores.includes("nfs") ? NO_GUEST : undefined,
     ...tools.filter((tool) => !hasTool(tool)).map((tool) => `${tool} is not installed`),
     ...CLIENTS.filter((client) => !client.isInstalled()).map(({ name }) => `${name} is not installed`),
@@ -135,7 +139,8 @@ if (missing.length > 0) {
   Deno.exit(69);
 }
 await buildDrivers();
-// The trials mostly wait, so the stores share the machine. The local ones have so few that they can take turns.
+// The trials mostly wait, so the stores share the machine. The local ones have so few that they can take
+// turns.
 const lanes = Map.groupBy(stores, (store) => store === "standby" && !isQuick ? "single" : store);
 await Promise.all(
   lanes.values().map(async (lane) => {

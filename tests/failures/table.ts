@@ -13,6 +13,7 @@ import type { Store } from "./deployment.ts";
 import {
   allPorts,
   damageJournal,
+  failOverDatabase,
   fillDisk,
   freeze,
   interrupt,
@@ -42,7 +43,7 @@ export interface Row {
 const LOCAL: readonly Store[] = ["single", "standby"];
 const MANAGED: readonly Store[] = ["managed-etcd"];
 /** The stores that run outside the daemons, which therefore cannot renew their stalled connections. */
-const EXTERNAL: readonly Store[] = ["external-etcd", "nfs"];
+const EXTERNAL: readonly Store[] = ["postgres", "external-etcd", "nfs"];
 const ETCD: readonly Store[] = ["managed-etcd", "external-etcd"];
 const DISTRIBUTED = [...MANAGED, ...EXTERNAL];
 const WITH_STANDBY: readonly Store[] = ["standby", ...DISTRIBUTED];
@@ -157,7 +158,7 @@ const SERVER_ROWS: readonly Row[] = [
     trials: [
       {
         title: "the active server is killed at its limits",
-        stores: [...LOCAL, ...ETCD],
+        stores: [...LOCAL, "postgres", ...ETCD],
         keeps: ALL_BUT_LEADERS,
         takeovers: 1,
         runsAlone: true,
@@ -179,7 +180,7 @@ const SERVER_ROWS: readonly Row[] = [
     ],
   },
   {
-    failure: "The active server's host fails, freezes or is cut off (etcd, NFS)",
+    failure: "The active server's host fails, freezes or is cut off (PostgreSQL, etcd, NFS)",
     heldLocks: "Kept.",
     newRequests:
       "Pause for {pause}. On NFS, a [plain name](concepts.md#stores) that a frozen server held cannot " +
@@ -296,8 +297,9 @@ const STORE_ROWS: readonly Row[] = [
     })),
   },
   {
-    failure: "The network drops all packets (external etcd, NFS)",
-    heldLocks: "Kept for 20 s with the settings for [etcd](reference/etcd.md#packet-loss) and " +
+    failure: "The network drops all packets (PostgreSQL, external etcd, NFS)",
+    heldLocks: "Kept for 20 s with the settings for [PostgreSQL](reference/postgres.md#packet-loss), " +
+      "[etcd](reference/etcd.md#packet-loss) and " +
       "[NFS](deployment/nfs.md#configure-the-file-server), and for 12 s without them. A leader may lose its term.",
     newRequests: "With the settings, resume within {resume} of its end.",
     trials: [
@@ -315,11 +317,15 @@ const STORE_ROWS: readonly Row[] = [
     ],
   },
   {
-    failure: "etcd loses its majority, or the NFS server stops",
+    failure: "PostgreSQL or the NFS server stops, or etcd loses its majority",
     heldLocks: "Kept for 20 s. Then holders are warned.",
     newRequests: "Fail with `STORE_UNAVAILABLE` or `UNREACHABLE` when their wait ends.",
     trials: [
       // An election or a reconnection can take 2 s longer than usual, so the trials for leaders are short.
+      ...lasting([6, 20, LONG], "the primary is down", ["postgres"], (ms) => ({
+        mayRefuse: true,
+        inject: (scene) => interruptStore(scene, ms),
+      })),
       ...lasting(
         [6, 20, LONG],
         "two members are down",
@@ -341,6 +347,41 @@ const STORE_ROWS: readonly Row[] = [
         }),
       ),
     ],
+  },
+  {
+    failure:
+      "PostgreSQL fails over, with [`--postgres-lossless-failover`](deployment/postgres.md#keep-locks-through-a-failover)",
+    heldLocks: "Kept, if the new primary serves within 20 s. A leader may lose its term.",
+    newRequests: "Wait for the new primary.",
+    trials: lasting([5, 20], "the database has no primary", ["postgres"], (ms) => ({
+      keeps: ALL_BUT_LEADERS,
+      mayRefuse: true,
+      ...ms === 20_000 && { quickStores: ["postgres"] },
+      inject: (scene) => failOverDatabase(scene, ms),
+    })),
+  },
+  {
+    failure: "PostgreSQL fails over, without that option",
+    heldLocks: "Lost, as after a repair. Holders are warned.",
+    newRequests: "Pause for 60 s after the promotion, or for the longest grace period in use.",
+    trials: [{
+      title: "a replica that is behind is promoted",
+      stores: ["postgres"],
+      ...RECOVERY,
+      async prepare(deployment) {
+        const undo = await deployment.useAsynchronousReplication!();
+        // The replica will know of none of the holders.
+        await deployment.replica!.stopReplication();
+        return undo;
+      },
+      inject: (scene) => failOverDatabase(scene, 2_000),
+    }],
+  },
+  {
+    failure: "PostgreSQL's disk is full ([tested separately](../tests/e2e/cluster/postgres/errors_test.ts))",
+    heldLocks: "As when PostgreSQL stops.",
+    newRequests: "Fail with `STORE_UNAVAILABLE`.",
+    trials: [],
   },
   {
     failure: "The disk is full (local directory, NFS)",
@@ -365,7 +406,7 @@ const STORE_ROWS: readonly Row[] = [
     trials: [],
   },
   {
-    failure: "The journal is damaged (on etcd and NFS, [simulated](../tests/sim/faults.ts))",
+    failure: "The journal is damaged (except on a local directory, [simulated](../tests/sim/faults.ts))",
     heldLocks: "Lost. Holders are warned.",
     newRequests: "Refused until you [repair](runbook.md#the-journal-is-damaged) the journal.",
     trials: [{

@@ -4,7 +4,7 @@
  * @module
  */
 import process from "node:process";
-import { readConfig } from "../../server/config/config.ts";
+import { peerAddressOf, readConfig } from "../../server/config/config.ts";
 import { Daemon } from "../../server/daemon.ts";
 import type { HistoryStorage } from "../../server/history/entries.ts";
 import { AssertionError } from "../../server/runtime/assert.ts";
@@ -14,15 +14,15 @@ import { joinThrough } from "../../server/cluster/join.ts";
 import { JournalDamagedError } from "../../server/store/journal/format.ts";
 import { Store } from "../../server/store/store.ts";
 import type { Deployment } from "../support/model/environment.ts";
+import { Database } from "./database.ts";
 import { Disk } from "./disk.ts";
-import { Etcd } from "./etcd.ts";
 import { HTTP_PORT, httpRequest, replaceServe } from "./http.ts";
 import { Network } from "./network.ts";
 import { replaceSystem } from "./system.ts";
 import { Channel, Host, Killed, Process, type World } from "./world.ts";
 
 /** "local" is a local directory without lock files. */
-export const STORES = ["directory", "nfs", "local", "etcd"] as const;
+export const STORES = ["directory", "nfs", "local", "etcd", "postgres"] as const;
 export type StoreKind = typeof STORES[number];
 
 const DRAIN_TIMEOUT_MS = 2_000;
@@ -32,6 +32,7 @@ const FLAGS = {
   nfs: ["--directory=/locks"],
   local: ["--directory=/locks", "--no-lock-files"],
   etcd: ["--etcd=http://127.0.0.1:2379"],
+  postgres: ["--postgres=postgres://distrilock@postgres/locks"],
 };
 
 export class Cluster implements Deployment {
@@ -39,7 +40,7 @@ export class Cluster implements Deployment {
   readonly httpRequest = httpRequest;
   readonly network: Network;
   readonly disk: Disk;
-  readonly etcd: Etcd;
+  readonly database: Database;
   readonly servers: readonly Server[];
   /** Small journal sizes make most runs split its batches and write snapshots. */
   readonly sizes;
@@ -60,7 +61,7 @@ export class Cluster implements Deployment {
   constructor(readonly world: World, readonly store: StoreKind) {
     this.network = new Network(world);
     this.disk = new Disk(world);
-    this.etcd = new Etcd(world);
+    this.database = new Database(world, store === "postgres" ? store : "etcd");
     replaceSystem(world, this.disk, store === "nfs");
     replaceServe(world);
     slowDownRestores(this);
@@ -96,7 +97,7 @@ export class Cluster implements Deployment {
 
   /**
    * Whether a failover has ended the forwarded connection of `process`, and its standby is frozen and cannot
-   * close the client's side. On NFS and etcd, `validFor` covers this case.
+   * close the client's side. On the other stores, `validFor` covers this case.
    */
   #isBehindFrozenStandby(process: Process): boolean {
     const { term, world, network } = this;
@@ -157,7 +158,7 @@ export class Server {
   }
 
   async #start(): Promise<void> {
-    const { cluster, cluster: { world, store, etcd, sizes }, name } = this;
+    const { cluster, cluster: { world, store, database, sizes }, name } = this;
     const flags = [
       ...FLAGS[store],
       ...cluster.isLocal ? [] : [`--peer-address=${name}`],
@@ -185,7 +186,13 @@ export class Server {
       fetchWebhook: () => Promise.resolve(new Response()),
       jobWatchIntervalMs: 2_000,
       joinCluster: (context) =>
-        joinThrough(context, { calls: etcd.connect(context.limits.etcdCallMs), sizes }),
+        joinThrough(context, {
+          calls: database.connect(context.limits.storeCallMs),
+          keys: database.keys,
+          peer: peerAddressOf(context.config),
+          isEncrypted: false,
+          sizes,
+        }),
       onBroken: (error) => {
         this.#onFatalError(error);
         throw new Killed();

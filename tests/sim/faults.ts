@@ -7,8 +7,8 @@ import { Buffer } from "node:buffer";
 import { runRepair } from "../../server/cli/repair.ts";
 import { readConfig } from "../../server/config/config.ts";
 import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
-import { decodeChunk, Keys } from "../../server/store/etcd/keys.ts";
-import { repairEtcd } from "../../server/store/etcd/repair.ts";
+import { decodeChunk } from "../../server/store/kv/keys.ts";
+import { repairKv } from "../../server/store/kv/repair.ts";
 import type { JobRecord } from "../../server/jobs/records.ts";
 import { decodeLines } from "../../server/store/journal/codec.ts";
 import { Replay } from "../../server/store/journal/replay.ts";
@@ -16,8 +16,9 @@ import { pathOf } from "../../server/store/directory/local/owner.ts";
 import { latestTermOf } from "../../server/store/directory/nfs/terms.ts";
 import type { Random } from "../support/model/environment.ts";
 import type { SimulatedApplication } from "./application.ts";
-import type { FakeEtcd } from "../support/etcd/fake_etcd.ts";
+import type { FakePostgres } from "../support/postgres/fake_postgres.ts";
 import type { Cluster, Server, StoreKind } from "./cluster.ts";
+import type { Database } from "./database.ts";
 import type { Disk, Inode } from "./disk.ts";
 import { Host, Process } from "./world.ts";
 
@@ -36,6 +37,8 @@ interface Fault {
   readonly name: string;
   /** Default: all stores. */
   readonly stores?: readonly StoreKind[];
+  /** Default: true. */
+  readonly appliesTo?: (cluster: Cluster) => boolean;
   /** Whether the fault can cost a session with a grace period its locks even if it is brief. */
   readonly isSevere?: true;
   /** Whether sessions with a grace period survive the fault in a cluster, however long it lasts. */
@@ -48,6 +51,9 @@ interface Fault {
 }
 
 const FILE_STORES = ["directory", "nfs", "local"] as const;
+const DATABASES = ["etcd", "postgres"] as const;
+
+const isLossless = ({ database }: Cluster) => database.state.traits.hasLosslessFailover === true;
 
 export const FAULTS: readonly Fault[] = [
   {
@@ -122,7 +128,7 @@ export const FAULTS: readonly Fault[] = [
     name: "store partition",
     weight: 4,
     isSurvivable: true,
-    stores: ["nfs", "etcd"],
+    stores: ["nfs", ...DATABASES],
     inject: ({ cluster, server: { host }, untilMs }) => cutFromStore(cluster, host, untilMs),
   },
   {
@@ -160,26 +166,26 @@ export const FAULTS: readonly Fault[] = [
     },
   },
   {
-    name: "etcd errors",
+    name: "database errors",
     weight: 2,
-    stores: ["etcd"],
-    inject: ({ cluster, untilMs }) => cluster.etcd.flakyUntilMs = untilMs,
+    stores: DATABASES,
+    inject: ({ cluster, untilMs }) => cluster.database.flakyUntilMs = untilMs,
   },
   {
-    name: "etcd outage",
-    stores: ["etcd"],
-    inject: ({ cluster, untilMs }) => cluster.etcd.process.pause(untilMs),
+    name: "database outage",
+    stores: DATABASES,
+    inject: ({ cluster, untilMs }) => cluster.database.process.pause(untilMs),
   },
   {
     name: "etcd compaction",
     stores: ["etcd"],
-    inject: ({ cluster: { etcd }, random }) =>
-      etcd.process.after(random.ms(3_000), () => etcd.state.compact()),
+    inject: ({ cluster: { database }, random }) =>
+      database.process.after(random.ms(3_000), () => database.state.compact()),
   },
   {
     name: "host partition",
     weight: 2,
-    stores: ["nfs", "etcd"],
+    stores: ["nfs", ...DATABASES],
     isSurvivable: true,
     inject({ cluster, server: { host }, untilMs }) {
       host.offlineUntilMs = untilMs;
@@ -188,7 +194,7 @@ export const FAULTS: readonly Fault[] = [
   },
   {
     name: "wrong clock at a takeover",
-    stores: ["nfs", "etcd"],
+    stores: ["nfs", ...DATABASES],
     inject({ cluster, server, random }) {
       for (const other of cluster.servers) {
         if (other !== server) other.host.wallOffsetMs = random.pick([-9e4, 9e4]);
@@ -206,11 +212,33 @@ export const FAULTS: readonly Fault[] = [
     inject: rollBackEtcd,
   },
   {
-    name: "full etcd",
+    name: "full database",
     weight: 2,
-    stores: ["etcd"],
+    stores: DATABASES,
     isSevere: true,
-    inject: ({ cluster, untilMs }) => cluster.etcd.fullUntilMs = untilMs,
+    inject: ({ cluster, untilMs }) => cluster.database.fullUntilMs = untilMs,
+  },
+  {
+    name: "cancelled synchronous commits",
+    weight: 4,
+    stores: ["postgres"],
+    inject: ({ cluster, untilMs }) => cluster.database.cancelsUntilMs = untilMs,
+  },
+  {
+    name: "lossless failover",
+    weight: 16,
+    stores: ["postgres"],
+    appliesTo: isLossless,
+    inject: failOverLosslessly,
+  },
+  {
+    name: "asynchronous failover",
+    weight: 16,
+    stores: ["postgres"],
+    appliesTo: (cluster) => !isLossless(cluster),
+    isSevere: true,
+    isExclusive: true,
+    inject: failOverAsynchronously,
   },
 ];
 
@@ -276,10 +304,9 @@ function termCount(disk: Disk): number {
  * Makes etcd forget its latest writes. Either the daemons keep running, all of which have seen some of those
  * writes, or they crash, and only a new cluster id shows the loss.
  */
-async function rollBackEtcd(
-  { cluster, application: { checker }, random, quietSinceMs }: Context,
-): Promise<void> {
-  const { world, etcd, servers } = cluster;
+async function rollBackEtcd(context: Context): Promise<void> {
+  const { cluster, random, quietSinceMs } = context;
+  const { world, database: etcd, servers } = cluster;
   const { revision } = etcd.state;
   const processes = servers.map(({ process }) => process);
   if (quietSinceMs > world.nowMs || !cluster.active || cluster.journal !== "intact") return;
@@ -293,9 +320,64 @@ async function rollBackEtcd(
     etcd.state.clusterId = `restored-${etcd.state.revision}`;
     for (const process of processes) process.kill();
   }
+  await expectRecovery(context);
+}
+
+/** Promotes PostgreSQL's replica. Some daemons go on reaching the former primary until `untilMs`. */
+function promote(
+  { cluster: { world, database, servers }, random }: Context,
+  untilMs: number,
+  revision?: number,
+): void {
+  const postgres = database.state as FakePostgres;
+  world.log(
+    `a replica is promoted at revision ${revision ?? postgres.acknowledgedRevision} of ${postgres.revision}`,
+  );
+  const hosts = servers.map(({ host }) => host).filter(() => random.oneIn(2));
+  database.deposed = { state: postgres.promote(revision), hosts, untilMs };
+}
+
+/** The replica has every acknowledged commit, but lacks those whose wait for it was cancelled. */
+async function failOverLosslessly(context: Context): Promise<void> {
+  const { cluster, cluster: { world, database }, random, untilMs } = context;
+  const stallMs = random.below(1 + Math.floor(untilMs - world.nowMs));
+  database.cancelsUntilMs = world.nowMs + stallMs;
+  await world.sleep(stallMs, world.root);
+  // The replica would lack the damage that was injected behind the database's back.
+  if (cluster.journal === "intact") promote(context, untilMs);
+}
+
+/**
+ * Promotes a replica that lacks the last seconds. In those, another daemon may have taken over from a frozen
+ * one, which then finds its own head again. The daemons that know of the lost commits may crash.
+ */
+async function failOverAsynchronously(context: Context): Promise<void> {
+  const { cluster, application: { checker }, random, quietSinceMs } = context;
+  const { world, database, servers, active } = cluster;
+  if (quietSinceMs > world.nowMs || !active || cluster.journal !== "intact") return;
+  database.flakyUntilMs = 0;
+  const lagMs = random.pick([0, 50, 1_500, 4_000]);
+  const frozen = random.oneIn(3) ? active.process : undefined;
+  if (frozen) {
+    frozen.pause(world.nowMs + lagMs + 200);
+    await world.sleep(100, world.root);
+  }
+  const { revision } = database.state;
+  checker.faultsUntilMs = Math.max(checker.faultsUntilMs, world.nowMs + lagMs + 3_000);
+  await world.sleep(lagMs, world.root);
+  promote(context, world.nowMs + random.pick([0, 3_000]), revision);
+  if (random.oneIn(2)) {
+    for (const { process } of servers) if (process !== frozen) process.kill();
+  }
+  await expectRecovery(context);
+}
+
+/** Tells the checker what the database has lost, and waits until a daemon has applied the recovery rule. */
+async function expectRecovery({ cluster, application: { checker } }: Context): Promise<void> {
+  const { world } = cluster;
   cluster.hasLostState = true;
   checker.mayLoseValues = true;
-  const jobs = intactJobs(chunksOf(etcd.state, new Keys("distrilock/")));
+  const jobs = intactJobs(chunksOf(cluster.database));
   checker.forgetJobs(({ name, due }) => (jobs.get(name)?.covered ?? 0) >= due);
   const { recoveries } = cluster;
   for (
@@ -303,7 +385,7 @@ async function rollBackEtcd(
     cluster.recoveries === recoveries;
     await world.sleep(200, world.root)
   ) {
-    world.check(world.nowMs < endMs, "[I-21] No daemon has noticed a rollback of etcd.");
+    world.check(world.nowMs < endMs, "[I-21] No daemon has noticed that the database has lost commits.");
   }
 }
 
@@ -325,21 +407,21 @@ function flipBit(bytes: Uint8Array, random: Random): void {
 
 /** Damages the journal, and crashes the daemon, so that the next one must read it. */
 function damageJournal({ cluster, application: { checker }, random }: Context): void {
-  const { world, etcd, disk, store, servers } = cluster;
+  const { world, database, database: { state, keys }, disk, store, servers } = cluster;
+  const isOnDatabase = store === "etcd" || store === "postgres";
   const config = readConfig(["--directory=/locks"], () => undefined, () => "");
-  const keys = new Keys(config.etcdPrefix);
-  const key = random.pick([keys.head, ...etcd.state.keys(`${keys.prefix}log/`)]);
-  const stored = store === "etcd" ? etcd.state.get(key)?.value : journalFiles(disk).at(0)?.bytes;
+  const key = random.pick([keys.head, ...state.keys(`${keys.prefix}log/`)]);
+  const stored = isOnDatabase ? state.get(key)?.value : journalFiles(disk).at(0)?.bytes;
   // Both documented kinds of data loss at once could leave no trace of a lock.
-  if (!stored?.length || cluster.journal !== "intact" || etcd.state.space !== "free" || disk.hasFailed) {
+  if (!stored?.length || cluster.journal !== "intact" || state.space !== "free" || disk.hasFailed) {
     return;
   }
   // Before the first start after a power failure, the damage could pass for a torn tail.
   if (checker.powerLostAtMs > -Infinity && !cluster.active) return;
-  if (store === "etcd") {
+  if (isOnDatabase) {
     const bytes = Uint8Array.from(stored);
     flipBit(bytes, random);
-    etcd.state.set(key, bytes);
+    state.set(key, bytes);
   } else damageFile(journalFiles(disk)[0]!, random);
   cluster.journal = "damaged";
   cluster.hasLostState = true;
@@ -351,13 +433,13 @@ function damageJournal({ cluster, application: { checker }, random }: Context): 
   operator.after(0, async () => {
     while (cluster.journal !== "reported") await world.sleep(500);
     checker.mayLoseValues = true;
-    const journal = store === "etcd"
-      ? chunksOf(etcd.state, keys)
+    const journal = isOnDatabase
+      ? chunksOf(database)
       : Buffer.concat(journalFiles(disk).map(({ bytes }) => bytes));
     const jobs = intactJobs(journal);
     checker.forgetJobs(({ name, due }) => (jobs.get(name)?.covered ?? 0) >= due);
     const repair = () =>
-      store === "etcd" ? repairEtcd(etcd.connect(2_000), keys, SYSTEM_CLOCK) : runRepair(config);
+      isOnDatabase ? repairKv(database.connect(2_000), keys, SYSTEM_CLOCK) : runRepair(config);
     for (;;) {
       try {
         await repair();
@@ -378,8 +460,8 @@ function journalFiles(disk: Disk): Inode[] {
   );
 }
 
-function chunksOf(etcd: FakeEtcd, keys: Keys): Uint8Array {
-  return Buffer.concat(etcd.keys(`${keys.prefix}log/`).map((key) => decodeChunk(etcd.get(key)!.value)));
+function chunksOf({ state, keys }: Database): Uint8Array {
+  return Buffer.concat(state.keys(`${keys.prefix}log/`).map((key) => decodeChunk(state.get(key)!.value)));
 }
 
 /** Returns the job records in the lines of the journal that are not damaged. */

@@ -30,7 +30,9 @@ export interface Result {
 }
 
 export function storeOf(seed: number): StoreKind {
-  return STORES[seed % STORES.length]!;
+  // The databases share their code, and so they share a quarter of the seeds.
+  const store = STORES[seed % 4]!;
+  return store === "etcd" && seed % 8 === 7 ? "postgres" : store;
 }
 
 /** Runs one seed. It replaces globals, so nothing else may run in this thread meanwhile. */
@@ -71,8 +73,9 @@ class Simulation {
       this.#cluster.disk.nfsLeaseMs = 10_000;
       this.#cluster.restoreMsMax = pick([1_500, 6_000]);
     }
-    const faults = FAULTS.filter(({ stores = STORES, isSevere }) =>
-      stores.includes(store) && (isSevere ? severity === "severe" : severity !== "none")
+    const faults = FAULTS.filter(({ stores = STORES, isSevere, appliesTo }) =>
+      stores.includes(store) && appliesTo?.(this.#cluster) !== false &&
+      (isSevere ? severity === "severe" : severity !== "none")
     ).flatMap((fault) => Array<typeof fault>(fault.weight ?? 1).fill(fault));
     this.#faults = sample(faults, pick([2, 4, 8]));
     world.log(
@@ -171,7 +174,7 @@ class Simulation {
     const [{ world }, cluster, checker, random] = [this, this.#cluster, this.#checker, this.#random];
     const isMild = checker.severity === "mild";
     // Ambiguous transactions matter most in combination with other faults.
-    if (checker.severity !== "none" && random.oneIn(2)) cluster.etcd.flakyUntilMs = endMs;
+    if (checker.severity !== "none" && random.oneIn(2)) cluster.database.flakyUntilMs = endMs;
     await world.sleep(random.below(600));
     while (this.#faults.length > 0 && world.nowMs < endMs) {
       const { name, inject, isSurvivable, isExclusive } = random.pick(this.#faults);

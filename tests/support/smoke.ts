@@ -13,6 +13,7 @@ export const SMOKE_AREAS = [
   "restart",
   "tls",
   "etcd",
+  "postgres",
   "nfs",
   "web",
   "history",

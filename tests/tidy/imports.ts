@@ -53,6 +53,10 @@ export const LAYERS: readonly Layer[] = [
     scope: "server/store/etcd/member_socket.ts",
     mayImport: ["client/typescript/transport/deno_tls.ts", RESOLVER, TRANSPORT],
   },
+  {
+    scope: "server/store/postgres/socket.ts",
+    mayImport: ["client/typescript/transport/deno_tls.ts", RESOLVER, "server/store/kv/calls.ts"],
+  },
   { scope: "server/store/", mayImport: ["server/store/", ...UNDER_STORE] },
   { scope: "server/session/", mayImport: UNDER_SESSION },
   { scope: "server/observe/", mayImport: ["server/observe/", "ffi/", ...UNDER_SESSION] },
@@ -133,6 +137,7 @@ export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
   "kubernetes-types": [],
   "kubernetes-types/apps/v1": ["tests/"],
   "node-forge": ["server/net/certificates.ts"],
+  "pg": ["server/store/postgres/connection.ts"],
   "playwright-core": ["tests/"],
   "postgres": ["examples/", "tests/"],
   "hono": ["server/api/rest/"],

@@ -11,6 +11,7 @@
 import { DURATION_SYNTAX } from "../../../client/protocol/duration.ts";
 import { ERROR_CODES, type ErrorCode } from "../../../client/protocol/codes.ts";
 import { HISTORY_OUTCOMES } from "../../../client/protocol/history.ts";
+import { GUARANTEES, RECOVERY_CAUSES } from "../../../client/protocol/stores.ts";
 import {
   JOB_ATTEMPTS_MAX,
   KEY_LENGTH_MAX,
@@ -290,7 +291,7 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
   }),
   operation("getHealth", "GET /v1/health", {
     summary: "Check the health of the cluster",
-    description: "Checks every server and etcd member. Requires the monitor or admin permission.",
+    description: "Checks every server, and their database. Requires the monitor or admin permission.",
     response: "Health",
   }),
   operation("getStatus", "GET /v1/status", {
@@ -518,9 +519,9 @@ const RESPONSE_TYPES: Schemas = {
     description: "Strongest mode that other processes hold",
   },
   "text|null": { type: ["string", "null"] },
-  guarantee: { enum: ["local", "nfs", "quorum"] },
+  guarantee: { enum: GUARANTEES },
   runState: { enum: ["running", "succeeded", "failed", "interrupted", "timed-out", "died"] },
-  recoveryCause: { enum: ["power", "repair", "restore", "rollback", "quorum"] },
+  recoveryCause: { enum: RECOVERY_CAUSES },
   healthState: { enum: ["healthy", "degraded"] },
   serverRole: { enum: ["active", "standby", "down"] },
   etcdRole: { enum: ["leader", "follower", "voter", "learner", "down"] },

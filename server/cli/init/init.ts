@@ -28,6 +28,7 @@ import {
   certificateHosts,
   clientHosts,
   isManaged,
+  mayBeOtherDatabase,
   serverEnvironment,
   type Topology,
   updateTopology,
@@ -60,6 +61,12 @@ export async function init(args: ParsedArgs): Promise<number> {
     const topology = update(directory, previous, args);
     directory.save();
     await printData(nextSteps(directory, previous, topology) + remainingSteps(args));
+    if (mayBeOtherDatabase(previous, topology)) {
+      printMessage(
+        "Warning: servers on different databases grant the same locks. Unless the new URL leads to the same " +
+          "database as the previous one, stop all servers before you update the first.",
+      );
+    }
     return EXIT_CODES.ok;
   } catch (error) {
     if (!isSystemError(error)) throw error;
@@ -136,9 +143,9 @@ function namesIn(args: ParsedArgs, option: string): string[] {
 }
 
 function parseTopology(text: string): Topology {
-  const { servers, aliases, etcd, managedEtcd, kubernetes } = JSON.parse(text);
+  const { servers, aliases, etcd, postgres, managedEtcd, kubernetes } = JSON.parse(text);
   if ([servers, aliases, etcd].every(Array.isArray)) {
-    return { servers, aliases, etcd, managedEtcd, kubernetes };
+    return { servers, aliases, etcd, postgres, managedEtcd, kubernetes };
   }
   throw new TypeError('expected the lists "servers", "aliases" and "etcd".');
 }

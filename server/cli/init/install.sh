@@ -39,7 +39,7 @@ main() {
     ! { cmp -s ca.pem ../ca.pem && grep -qxF "$(grep '^# Server: ' init.env)" ../init.env; }; then
     fail "This host has another server's private key, or has missed a step of --replace-ca. To replace its credentials, remove /etc/distrilock/key.pem."
   fi
-  if [ ! -e ../key.pem ] && grep -q '^DISTRILOCK_ETCD' init.env && systemctl -q is-active distrilock; then
+  if [ ! -e ../key.pem ] && grep -Eq '^DISTRILOCK_(ETCD|POSTGRES)' init.env && systemctl -q is-active distrilock; then
     fail "This host runs another server, whose data the cluster would not have. Back it up, then run: systemctl stop distrilock"
   fi
   start=start
@@ -58,7 +58,9 @@ main() {
   (cd / && runuser -u distrilock -- env -i PATH=/usr/local/bin:/usr/bin:/bin distrilock --version >/dev/null) ||
     fail "The user distrilock cannot run /usr/local/bin/distrilock. The npm package requires Node in /usr/bin or /usr/local/bin."
   chown distrilock access-keys key.pem
-  chmod 644 ca.pem cert.pem init.env
+  chmod 644 ca.pem cert.pem
+  # The database's URL may contain a password. systemd reads the file as root.
+  grep -q '^DISTRILOCK_POSTGRES=' init.env || chmod 644 init.env
   install -m 644 distrilock.service /etc/systemd/system/
   # /etc/distrilock/client.json is left to the applications on this host.
   mkdir -p ~root/.config/distrilock

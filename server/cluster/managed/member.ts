@@ -20,7 +20,8 @@ import { assert } from "../../runtime/assert.ts";
 import type { Log } from "../../runtime/log.ts";
 import { isRefused, isSystemError } from "../../runtime/system_error.ts";
 import { within } from "../../runtime/within.ts";
-import { EtcdFault, type MemberHealth } from "../../store/etcd/calls.ts";
+import type { MemberHealth } from "../../store/etcd/member_status.ts";
+import { KvFault } from "../../store/kv/calls.ts";
 import type { ClusterMember, Membership } from "../../store/etcd/grpc_calls.ts";
 import { getFromMember, lookUpMembers, type TlsCredentials } from "../../store/etcd/member_socket.ts";
 import { checkPorts, EtcdProcess, type ExitStatus, type MemberDirectory } from "./etcd_process.ts";
@@ -257,7 +258,7 @@ export class Member {
         }
         return this.#markers.remove("learner");
       } catch (error) {
-        if (!(error instanceof EtcdFault || isSystemError(error))) throw error;
+        if (!(error instanceof KvFault || isSystemError(error))) throw error;
         this.#logWaiting(`the cluster to confirm that this member votes: ${error.message}`);
         await sleep(JOIN_RETRY_MS);
       }
@@ -492,7 +493,7 @@ export async function join(
       }
       onWait(`an administrator to run "distrilock cluster add ${hostName(cluster.self)}"`);
     } catch (error) {
-      if (!(error instanceof EtcdFault)) throw error;
+      if (!(error instanceof KvFault)) throw error;
       onWait(`the cluster to add this member: ${error.message}. ${adviceOn(error, cluster, members)}`);
     }
     await sleep(JOIN_RETRY_MS, undefined, { signal });
@@ -507,7 +508,7 @@ function initialMembers(cluster: ManagedCluster, { id, name, peerUrls }: Cluster
 }
 
 /** Returns advice for the operator on why joining is blocked. */
-function adviceOn({ reason }: EtcdFault, cluster: ManagedCluster, members: readonly ClusterMember[]): string {
+function adviceOn({ reason }: KvFault, cluster: ManagedCluster, members: readonly ClusterMember[]): string {
   if (reason === "denied") return "Joining requires an --etcd-user with the root role.";
   const expected = new Set(bootstrapMembers(cluster).map((member) => member.peerUrl));
   const unexpected = members.flatMap(({ peerUrls }) => peerUrls).filter((url) => !expected.has(url));

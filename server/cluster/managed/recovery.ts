@@ -18,7 +18,7 @@ import { assert } from "../../runtime/assert.ts";
 import { SYSTEM_CLOCK } from "../../runtime/clock.ts";
 import type { Log } from "../../runtime/log.ts";
 import { GrpcCalls } from "../../store/etcd/grpc_calls.ts";
-import { repairEtcd } from "../../store/etcd/repair.ts";
+import { repairKv } from "../../store/kv/repair.ts";
 import { describeRepair } from "../../store/repair.ts";
 import { clusterOptions, withEtcd } from "../etcd_client.ts";
 import { checkPorts, EtcdProcess, hasHistory, type MemberDirectory } from "./etcd_process.ts";
@@ -41,7 +41,7 @@ export async function recoveryObstacle(cluster: ManagedCluster): Promise<string 
   return other && `${other} is running with its data. If it cannot form a majority, stop it for good first`;
 }
 
-/** Runs a requested or interrupted recovery [P-168]. Throws a {@link MemberError} or an EtcdFault. */
+/** Runs a requested or interrupted recovery [P-168]. Throws a {@link MemberError} or a KvFault. */
 export async function recoverIfRequested(
   config: Config,
   cluster: ManagedCluster,
@@ -71,7 +71,7 @@ export async function recoverIfRequested(
     const options = { cause: "quorum", tokensAbove: token === "" ? undefined : Number(token) } as const;
     const repaired = await withEtcd(
       isolated,
-      (calls, keys) => repairEtcd(calls, keys, SYSTEM_CLOCK, options),
+      (calls, keys) => repairKv(calls, keys, SYSTEM_CLOCK, options),
     );
     assert(repaired !== undefined, "a repair with a cause rewrites the journal");
     report = describeRepair("the journal in etcd", repaired);
@@ -85,7 +85,7 @@ export async function recoverIfRequested(
 
 /** Waits until the member has dropped the others and elected itself. */
 async function untilAlone(config: Config, process: EtcdProcess): Promise<void> {
-  const calls = new GrpcCalls(clusterOptions(config, config.limits.etcdCallMs));
+  const calls = new GrpcCalls(clusterOptions(config, config.limits.storeCallMs));
   try {
     for (
       const endMs = performance.now() + START_TIMEOUT_MS;

@@ -7,7 +7,7 @@ import { hostName, type ManagedCluster, type MemberHost, peerUrl } from "../../c
 import { OPTIONS } from "../../config/options.ts";
 import { refuse } from "../../runtime/refusal.ts";
 import type { Roster } from "../../session/administration.ts";
-import { EtcdFault } from "../../store/etcd/calls.ts";
+import { KvFault } from "../../store/kv/calls.ts";
 import type { ClusterMember, Membership } from "../../store/etcd/grpc_calls.ts";
 import { Peers } from "./member.ts";
 
@@ -53,7 +53,7 @@ async function explainingFaults<T>(action: string, work: () => Promise<T>): Prom
   try {
     return await work();
   } catch (error) {
-    if (!(error instanceof EtcdFault)) throw error;
+    if (!(error instanceof KvFault)) throw error;
     const advice = "Servers are added one at a time, and only while all members are up. " +
       'See "distrilock status", and remove the members that are gone.';
     refuse("STORE_UNAVAILABLE", `Cannot ${action}: ${error.message}. ${advice}`);

@@ -4,16 +4,15 @@
  *
  * @module
  */
-import { SYSTEM_CLOCK } from "../../runtime/clock.ts";
-import { type EtcdCalls, EtcdFault, type FaultReason, type PageQuery, put } from "../../store/etcd/calls.ts";
+import { type KvCalls, KvFault, orFault, type PageQuery } from "../../store/kv/calls.ts";
 import { assessEtcd, type EtcdIssue, type EtcdState } from "../etcd_health.ts";
 import { type Finding, findings } from "./finding.ts";
+import { checkWrites } from "./kv.ts";
 
 /** More revisions than a busy cluster writes between two compactions. An idle one takes three days. */
 const UNCOMPACTED_REVISIONS_MAX = 500_000;
-/** Warning threshold for the write test. Slow writes delay every lock operation. */
-const SLOW_MS = 500;
-const WRITE_ADVICE: Partial<Record<FaultReason, string>> = {
+const WRITE_ADVICE = {
+  slow: "check the members' disk and network latency",
   denied: "grant the user read and write permission on --etcd-prefix",
   "no-space": "compact, defragment each member, then run etcdctl alarm disarm",
 };
@@ -50,12 +49,12 @@ export function checkMembers(state: EtcdState): Finding[] {
 
 /** Checks what the members' status does not show. The test key is written under `prefix`. */
 export async function checkAccess(
-  calls: EtcdCalls & { readonly isUserIgnored?: boolean },
+  calls: KvCalls & { readonly isUserIgnored?: boolean },
   prefix: string,
 ): Promise<Finding[]> {
   const key = `${prefix}doctor`;
   const range = { key, end: `${key}\0`, limit: 1 };
-  const trial = await checkWrites(calls, range);
+  const trial = await checkWrites(calls, key, WRITE_ADVICE);
   const results = trial.verdict === "fail" ? [trial] : [trial, await checkCompaction(calls, range)];
   if (calls.isUserIgnored) {
     const text = "authentication is disabled in etcd, so --etcd-user has no effect";
@@ -64,46 +63,19 @@ export async function checkAccess(
   return results;
 }
 
-async function checkWrites(calls: EtcdCalls, range: PageQuery): Promise<Finding> {
-  const { ok, warn, fail } = findings("trial");
-  const { key } = range;
-  const tookMs = await orFault(async () => {
-    // Read first: reads are retried, so this selects a responsive member for the timed writes.
-    await calls.list(range);
-    const sinceMs = SYSTEM_CLOCK.now();
-    await calls.transact({ when: [], then: [put(key, new Uint8Array())], otherwise: [] });
-    await calls.transact({ when: [], then: [{ do: "delete", key }], otherwise: [] });
-    return SYSTEM_CLOCK.now() - sinceMs;
-  });
-  if (tookMs instanceof EtcdFault) {
-    return fail(`cannot write a test key: ${tookMs.message}`, WRITE_ADVICE[tookMs.reason]);
-  }
-  const text = `creating and deleting a key took ${Math.round(tookMs)} ms`;
-  return tookMs > SLOW_MS ? warn(text, "check the members' disk and network latency") : ok(text);
-}
-
 /** Checks that old revisions are gone, by trying to read one. */
-async function checkCompaction(calls: EtcdCalls, range: PageQuery): Promise<Finding> {
+async function checkCompaction(calls: KvCalls, range: PageQuery): Promise<Finding> {
   const { ok, skip, warn } = findings("compaction");
   const advice = "start etcd with --auto-compaction-retention=1m, or its database will fill up";
   const latest = await orFault(() => calls.list(range));
-  if (latest instanceof EtcdFault) return skip(`not checked: ${latest.message}`);
+  if (latest instanceof KvFault) return skip(`not checked: ${latest.message}`);
   const revision = Math.max(1, latest.revision - UNCOMPACTED_REVISIONS_MAX);
   const old = await orFault(() => calls.list({ ...range, revision }));
-  if (old instanceof EtcdFault) {
+  if (old instanceof KvFault) {
     return old.reason === "compacted"
       ? ok("old revisions are compacted")
       : skip(`not checked: ${old.message}`);
   }
   if (revision > 1) return warn(`at least ${UNCOMPACTED_REVISIONS_MAX} old revisions are kept`, advice);
   return skip(`etcd has not compacted yet; unless it is managed, ${advice}`);
-}
-
-async function orFault<T>(work: () => Promise<T>): Promise<T | EtcdFault> {
-  try {
-    return await work();
-  } catch (error) {
-    if (error instanceof EtcdFault) return error;
-    throw error;
-  }
 }

@@ -12,18 +12,18 @@ import type { MessageInitShape } from "@bufbuild/protobuf";
 import { assert } from "../../runtime/assert.ts";
 import {
   type Comparison,
-  type EndpointStatus,
   type Entry,
-  type EtcdCalls,
-  EtcdFault,
   type FaultReason,
-  type MemberStatus,
+  type KvCalls,
+  KvFault,
   type Operation,
   type Outcome,
   type Page,
   type PageQuery,
   type Transaction,
-} from "./calls.ts";
+} from "../kv/calls.ts";
+import type { EndpointStatus, MemberStatus } from "./member_status.ts";
+import { ETCD } from "./traits.ts";
 import {
   Auth,
   Cluster,
@@ -50,14 +50,15 @@ export interface ClusterOptions extends MemberSocketOptions {
   readonly callMs: number;
 }
 
-/** Implements {@link EtcdCalls} against a real cluster. */
-export class GrpcCalls implements EtcdCalls {
+/** Implements {@link KvCalls} against a real cluster. */
+export class GrpcCalls implements KvCalls {
+  readonly traits = ETCD;
   readonly options: ClusterOptions;
   readonly #endpoints: Endpoints;
   readonly #identity: ClusterIdentity;
 
   /** `onReplaced` is called when the cluster was replaced by another one. */
-  constructor(options: ClusterOptions, onReplaced: (fault: EtcdFault) => void = () => {}) {
+  constructor(options: ClusterOptions, onReplaced: (fault: KvFault) => void = () => {}) {
     assert(options.endpoints.length > 0, "a cluster has at least one endpoint");
     this.#endpoints = new Endpoints(options);
     this.options = options;
@@ -200,7 +201,7 @@ export class GrpcCalls implements EtcdCalls {
         return await this.#call(call);
       } catch (error) {
         const isLast = left <= 1 || this.#endpoints.isClosed;
-        if (!(error instanceof EtcdFault) || !error.ambiguous || isLast) throw error;
+        if (!(error instanceof KvFault) || !error.ambiguous || isLast) throw error;
       }
     }
   }
@@ -221,7 +222,7 @@ export interface ClusterMember {
 export type Membership = Pick<GrpcMembership, "list" | "addLearner" | "promote" | "remove">;
 
 /**
- * Reads and changes cluster membership. Every call resolves, or rejects with an {@link EtcdFault}, within the
+ * Reads and changes cluster membership. Every call resolves, or rejects with a {@link KvFault}, within the
  * call timeout. Source: https://etcd.io/docs/v3.5/op-guide/runtime-configuration/
  */
 export class GrpcMembership implements Disposable {
@@ -382,17 +383,17 @@ class Endpoints {
  * the previous cluster's id in the head. It also detects a rollback of the same cluster.
  */
 export class ClusterIdentity {
-  readonly #onReplaced: (fault: EtcdFault) => void;
+  readonly #onReplaced: (fault: KvFault) => void;
   #id: bigint | undefined;
-  #fault: EtcdFault | undefined;
+  #fault: KvFault | undefined;
 
   /** `onReplaced` is called once. */
-  constructor(onReplaced: (fault: EtcdFault) => void) {
+  constructor(onReplaced: (fault: KvFault) => void) {
     this.#onReplaced = onReplaced;
   }
 
   /**
-   * Checks a response header. Throws an EtcdFault if the cluster was replaced, and on every call after that.
+   * Checks a response header. Throws a KvFault if the cluster was replaced, and on every call after that.
    */
   check(header?: Pick<ResponseHeader, "clusterId">): void {
     if (this.#fault) throw this.#fault;
@@ -403,7 +404,7 @@ export class ClusterIdentity {
     const message = "the etcd cluster was replaced or restored from a snapshot: its id changed from " +
       `${id.toString(16)} to ${header.clusterId.toString(16)}. It may lack locks that are still held. ` +
       'Restart the servers. If the new cluster is empty, run "distrilock repair --rolled-back" first';
-    this.#fault = new EtcdFault(message, { ambiguous: false, reason: "replaced" });
+    this.#fault = new KvFault(message, { ambiguous: false, reason: "replaced" });
     this.#onReplaced(this.#fault);
     throw this.#fault;
   }
@@ -438,16 +439,16 @@ function isStaleLogin(error: unknown): boolean {
       /invalid auth token|auth store is old|user name is empty/.test(String(error)));
 }
 
-/** Converts a call's error to an {@link EtcdFault}. */
-function toEtcdFault(error: unknown, endpoint: string): EtcdFault {
-  if (error instanceof EtcdFault) return error;
+/** Converts a call's error to a {@link KvFault}. */
+function toEtcdFault(error: unknown, endpoint: string): KvFault {
+  if (error instanceof KvFault) return error;
   const code = codeOf(error) ?? CODE.unknown;
   const rawMessage = error instanceof Error ? error.message : String(error);
   const message = `${endpoint}: ${rawMessage}`;
   const reason = reasonOf(code, rawMessage);
   // Some versions of etcd give a learner's refusal a definite code, but the next member may well accept.
   const ambiguous = !DEFINITE.has(code) || /not supported for learner/.test(rawMessage);
-  return new EtcdFault(message, { ambiguous, reason, cause: error });
+  return new KvFault(message, { ambiguous, reason, cause: error });
 }
 
 function reasonOf(code: number, message: string): FaultReason {
@@ -492,6 +493,6 @@ function foundBy({ response }: ResponseOp): Entry | undefined {
   return found && entryOf(found);
 }
 
-function entryOf({ key, value, modRevision }: KeyValue): Entry {
-  return { key: DECODER.decode(key), value, modified: Number(modRevision) };
+function entryOf({ key, value }: KeyValue): Entry {
+  return { key: DECODER.decode(key), value };
 }

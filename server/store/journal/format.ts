@@ -35,7 +35,7 @@ export class JournalDamagedError extends JournalError {
   override readonly name = "JournalDamagedError";
   readonly event = "store.journal_damaged";
 
-  /** `where` names the file or the etcd keys. */
+  /** `where` names the file or the keys. */
   constructor(where: string, fault: string) {
     super(
       `The journal ${where} is damaged: ${fault}. No locks are granted, because some may be missing from ` +

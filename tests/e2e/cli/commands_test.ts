@@ -654,7 +654,7 @@ testWithFixture(
       equal(
         command.errors,
         `distrilock: ${unrelated.url} cannot see this lock and could grant it to another client. ` +
-          "All servers in --server must share a directory or an etcd cluster.\n",
+          "All servers in --server must share a store.\n",
       );
     }
   },

@@ -11,6 +11,7 @@ import {
 } from "../../support/daemon/compiled_program.ts";
 import { temporaryDirectory } from "../../support/daemon/daemon.ts";
 import { EtcdCluster, NO_ETCD } from "../../support/etcd/etcd_cluster.ts";
+import { NO_POSTGRES, PostgresServer } from "../../support/postgres/server.ts";
 import { DEFAULT_TIMEOUT_MS } from "../../support/eventually.ts";
 import { openToolbox, runProgram } from "../../clients/typescript/runtimes/toolbox.ts";
 import { PACKAGES } from "../../tidy/imports.ts";
@@ -97,6 +98,33 @@ Deno.test("the compile task includes every Deno worker script", () => {
   for (const path of included) ok(Deno.statSync(new URL(path, ROOT)).isFile);
 });
 
+async function checkStore(host: BareHost, program: string, flags: string[]): Promise<void> {
+  await using daemon = await host.serve(program, flags);
+  const env = { DISTRILOCK_SERVER: daemon.server };
+  const { code, errors } = await host.run(program, ["lock", "job", "--", "sh", "-c", "exit 7"], env);
+  equal(code, 7, errors);
+}
+
+async function checkDatabases(test: Deno.TestContext, host: BareHost, program: string): Promise<void> {
+  await test.step({
+    name: "works with an etcd cluster",
+    ignore: NO_ETCD !== undefined,
+    async fn() {
+      await using cluster = await EtcdCluster.start({ members: 1 });
+      await checkStore(host, program, ["--etcd", cluster.urls]);
+    },
+  });
+
+  await test.step({
+    name: "works with PostgreSQL",
+    ignore: NO_POSTGRES !== undefined,
+    async fn() {
+      await using server = await PostgresServer.create();
+      await checkStore(host, program, ["--postgres", server.url]);
+    },
+  });
+}
+
 Deno.test("[smoke:binary] the compiled binary contains both daemon and client", async (test) => {
   using directory = temporaryDirectory();
   const program = `${directory.path}/distrilock`;
@@ -142,17 +170,7 @@ Deno.test("[smoke:binary] the compiled binary contains both daemon and client", 
     equal(code, 0, output + errors);
   });
 
-  await test.step({
-    name: "works with an etcd cluster",
-    ignore: NO_ETCD !== undefined,
-    async fn() {
-      await using cluster = await EtcdCluster.start({ members: 1 });
-      await using daemon = await host.serve(program, ["--etcd", cluster.urls]);
-      const env = { DISTRILOCK_SERVER: daemon.server };
-      const { code, errors } = await host.run(program, ["lock", "job", "--", "sh", "-c", "exit 7"], env);
-      equal(code, 7, errors);
-    },
-  });
+  await checkDatabases(test, host, program);
 
   await test.step("a program compiled with the same options includes all workers", async () => {
     const workers = `${directory.path}/workers`;

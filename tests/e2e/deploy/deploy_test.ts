@@ -185,11 +185,13 @@ Deno.test("systemd accepts the unit and rates its exposure as low", {
 });
 
 Deno.test("the Compose files reference existing services, volumes, images and flags", () => {
-  for (const path of ["deploy/compose/single.yml", "deploy/compose/cluster.yml"]) {
+  for (
+    const path of ["deploy/compose/single.yml", "deploy/compose/cluster.yml", "deploy/compose/postgres.yml"]
+  ) {
     const { services } = yaml<Compose>(path);
     for (const [name, service] of Object.entries(services)) {
       const { image, command = [], depends_on = [], volumes = [], stop_grace_period } = service;
-      match(image, /:v?\d+\.\d+\.\d+$/, `${name} of ${path} has an exact version`);
+      match(image, /:v?\d+\.\d+\.\d+$|^postgres:\d+\.\d+$/, `${name} of ${path} has an exact version`);
       deepEqual(depends_on.filter((other) => !(other in services)), []);
       for (const volume of volumes.filter((each) => each.startsWith("."))) {
         ok(Deno.statSync(`${ROOT}deploy/compose/${volume.split(":")[0]}`).isFile, volume);
@@ -197,7 +199,7 @@ Deno.test("the Compose files reference existing services, volumes, images and fl
       if (!image.includes("/distrilock:")) continue;
       equal(stop_grace_period, "45s");
       const variable = (name: string) => service.environment?.[name] ?? imageVariable(name);
-      const { address, insecure, directory, etcdManaged, bootstrap } = readConfig(
+      const { address, insecure, directory, etcdManaged, bootstrap, postgresSettings } = readConfig(
         command.slice(1),
         variable,
         () => "",
@@ -206,6 +208,10 @@ Deno.test("the Compose files reference existing services, volumes, images and fl
       if (etcdManaged) {
         deepEqual(etcdManaged.filter(({ host }) => !(host in services)), []);
         deepEqual([variable("DISTRILOCK_ETCD_SELF"), volumes], [name, [`${name}:${IMAGE_VOLUME}`]]);
+      } else if (postgresSettings) {
+        const { hosts: [server], user, password, database } = postgresSettings;
+        const expected = { POSTGRES_USER: user, POSTGRES_PASSWORD: password, POSTGRES_DB: database };
+        deepEqual(services[server!.host]?.environment, expected);
       } else equal(directory, IMAGE_VOLUME);
       deepEqual([command[0], address, insecure], ["serve", { host: "0.0.0.0", port: 13_123 }, true]);
     }

@@ -343,3 +343,29 @@ for (const [language, argv] of Object.entries(PROGRAMS)) {
     },
   );
 }
+
+Deno.test("init sets up two servers on PostgreSQL, and can change the URL but not the store", async () => {
+  using directory = temporaryDirectory();
+  const path = `${directory.path}/secrets`;
+  const url = "postgres://u:$ecret@db1,db2/locks?sslmode=require&connect_timeout=5";
+  doesNotMatch(await init(path, "--servers=a,b", "--postgres", url), /bootstrap|\$ecret/);
+  ok(
+    filesIn(path)["servers/b/install.sh"]!.includes(
+      `DISTRILOCK_POSTGRES='${url}'\nDISTRILOCK_PEER_ADDRESS=b\n`,
+    ),
+  );
+  match(await init(path), /up to date/);
+  const change = async (url: string) => (await runCommand("", ["init", path, "--postgres", url])).errors;
+  equal(await change("postgres://u:new@db2,db3/locks"), "");
+  match(await change("postgres://u@db4/locks"), /stop all servers before/);
+  for (
+    const option of [
+      "--managed-etcd",
+      "--etcd=http://e:1",
+      "--postgres=postgres://u:a'b@h/d",
+      "--postgres=postgres://h/d",
+    ]
+  ) {
+    equal((await runCommand("", ["init", path, option])).code, 64, option);
+  }
+});

@@ -5,12 +5,16 @@
  * @module
  */
 import { ok } from "node:assert/strict";
+import { createHash } from "node:crypto";
 import { fileURLToPath } from "node:url";
 import { Libc } from "../../../ffi/libc.ts";
 import { type Clock, SYSTEM_CLOCK } from "../../../server/runtime/clock.ts";
 import { SILENT_LOG } from "../../../server/runtime/log.ts";
 import { Daemon, type DaemonOptions } from "../../../server/daemon.ts";
-import { type EtcdConnection, joinCluster, joinThrough } from "../../../server/cluster/join.ts";
+import { loadDatabase } from "../../../server/cluster/database.ts";
+import { type DatabaseConnection, joinThrough } from "../../../server/cluster/join.ts";
+import { peerAddressOf } from "../../../server/config/config.ts";
+import { etcdKeys } from "../../../server/store/etcd/traits.ts";
 import { createApp } from "../../../server/api/rest/routes.ts";
 import type { Statistics } from "../../../server/observe/statistics.ts";
 import { eventually } from "../eventually.ts";
@@ -29,10 +33,16 @@ const ANY_PORTS = ["--address", "127.0.0.1:0", "--http-address", "127.0.0.1:0"];
 export const TEST_STORE = (Deno.env.get("TEST_STORE") ?? "lone") as
   | "lone"
   | "directory-standby"
-  | "etcd-standby";
+  | "etcd-standby"
+  | "postgres-standby";
 
 /** The `guarantee` that a daemon reports on {@link TEST_STORE}. */
-export const GUARANTEE = TEST_STORE === "etcd-standby" ? "quorum" : "local";
+export const GUARANTEE = ({
+  "lone": "local",
+  "directory-standby": "local",
+  "etcd-standby": "quorum",
+  "postgres-standby": "postgres",
+} as const)[TEST_STORE];
 /** Daemons that would share a directory share an etcd instead. */
 const ETCD_BY_DIRECTORY = new Map<string, FakeEtcd>();
 
@@ -76,8 +86,8 @@ function setUpAccessKeys(directory: string, rules: AccessRules | undefined): rea
 
 /** Adds the lock directory to `flags`, if the store uses one. */
 function storeFlags(directory: string, flags: readonly string[]): readonly string[] {
-  const isOnEtcd = flags.includes("--etcd") || flags.includes("--etcd-managed");
-  return isOnEtcd ? flags : ["--directory", directory, ...flags];
+  const isOnDatabase = ["--etcd", "--etcd-managed", "--postgres"].some((flag) => flags.includes(flag));
+  return isOnDatabase ? flags : ["--directory", directory, ...flags];
 }
 
 /** A daemon in this process. */
@@ -88,7 +98,10 @@ export interface StartedDaemon extends DaemonAddress, AsyncDisposable {
 }
 
 export interface DaemonFixtureOptions extends CommonOptions, Partial<DaemonOptions> {
-  /** Restricts {@link TEST_STORE}: "lock files" rules out etcd, and "one server" also rules out a standby. */
+  /**
+   * Restricts {@link TEST_STORE}: "lock files" rules out databases, and "one server" also rules out a
+   * standby.
+   */
   readonly requires?: "lock files" | "one server" | undefined;
 }
 
@@ -124,17 +137,32 @@ export async function startDaemon(
   };
 }
 
-function startOnTestStore(
+async function startOnTestStore(
   directory: string,
   flags: readonly string[],
   { requires, ...options }: Omit<DaemonFixtureOptions, keyof CommonOptions>,
 ): Promise<StartedDaemon> {
   const start = () => startOne(directory, flags, options);
-  const selectsEtcd = flags.some((flag) => flag.startsWith("--etcd"));
-  if (TEST_STORE === "lone" || requires === "one server" || selectsEtcd) return start();
-  if (TEST_STORE === "directory-standby" || requires === "lock files") return startPair(start);
+  const selectsDatabase = flags.some((flag) => /^--(etcd|postgres)/.test(flag));
+  if (TEST_STORE === "lone" || requires === "one server" || selectsDatabase) return await start();
+  if (TEST_STORE === "directory-standby" || requires === "lock files") return await startPair(start);
+  if (TEST_STORE === "postgres-standby") {
+    const url = await schemaFor(directory);
+    return await startPair(() => startOne("", ["--postgres", url, ...flags], options));
+  }
   const etcd = ETCD_BY_DIRECTORY.getOrInsert(directory, new FakeEtcd());
-  return startBehindStandby({ ...options, flags, etcd });
+  return await startBehindStandby({ ...options, flags, etcd });
+}
+
+/**
+ * Returns the URL of the schema that stands for a directory, on the server that `tests/run.ts` has started.
+ */
+async function schemaFor(directory: string): Promise<string> {
+  const { runSql } = await import("../postgres/server.ts");
+  const url = Deno.env.get("TEST_POSTGRES_URL")!;
+  const schema = `test_${createHash("sha256").update(directory).digest("hex").slice(0, 16)}`;
+  await runSql(url, `create schema if not exists ${schema}`);
+  return `${url}?options=-csearch_path%3D${schema}`;
 }
 
 async function startOne(
@@ -146,13 +174,14 @@ async function startOne(
   const allStatistics: Statistics[] = [];
   // With a real clock, short hello timeouts would be flaky under load.
   const clock = config.limits.helloTimeoutMs <= 200 ? steppingClock() : undefined;
+  const database = options.joinCluster ? undefined : await loadDatabase(config);
   const daemon = await Daemon.start(config, {
     clock: clock ?? SYSTEM_CLOCK,
     createApp(parts) {
       allStatistics.push(parts.statistics);
       return createApp(parts);
     },
-    joinCluster,
+    ...database && { joinCluster: database.join },
     log: SILENT_LOG,
     onBroken: (error) => reportError(error),
     ...options,
@@ -175,7 +204,7 @@ export function steppingClock(): Clock & Disposable {
 }
 
 export interface FakeClusterOptions
-  extends Partial<DaemonOptions>, Pick<EtcdConnection, "sizes" | "monitor"> {
+  extends Partial<DaemonOptions>, Pick<DatabaseConnection, "sizes" | "monitor"> {
   readonly flags?: readonly string[];
   readonly etcd?: FakeEtcd;
   /** Identifies the daemon to {@link FakeEtcd.faultFor}. */
@@ -188,7 +217,15 @@ export function startOnEtcd(
 ): Promise<StartedDaemon> {
   return startOne("", ["--etcd", "http://127.0.0.1:1", ...flags], {
     ...options,
-    joinCluster: (context) => joinThrough(context, { calls: etcd.calls(name), sizes, monitor }),
+    joinCluster: (context) =>
+      joinThrough(context, {
+        calls: etcd.calls(name),
+        keys: etcdKeys(context.config.etcdPrefix),
+        peer: peerAddressOf(context.config),
+        isEncrypted: false,
+        sizes,
+        monitor,
+      }),
   });
 }
 

@@ -7,10 +7,10 @@ import type { Fault } from "../../../client/protocol/codes.ts";
 import { Timers } from "../../../server/runtime/deadlines.ts";
 import { SILENT_LOG } from "../../../server/runtime/log.ts";
 import { LINK } from "../../../server/store/election.ts";
-import type { EtcdCalls } from "../../../server/store/etcd/calls.ts";
-import { Terms } from "../../../server/store/etcd/terms.ts";
-import { EtcdJournal } from "../../../server/store/etcd/journal.ts";
-import { Keys } from "../../../server/store/etcd/keys.ts";
+import type { KvCalls } from "../../../server/store/kv/calls.ts";
+import { Terms } from "../../../server/store/kv/terms.ts";
+import { KvJournal } from "../../../server/store/kv/journal.ts";
+import { Keys } from "../../../server/store/kv/keys.ts";
 import { LocalLockFiles } from "../../../server/store/directory/lock_files/lock_files.ts";
 import type { Effect, SessionId } from "../../../server/lock/commands.ts";
 import type { JournalRecord } from "../../../server/store/journal/records.ts";
@@ -128,34 +128,34 @@ export class MemoryHarness extends StoreHarness {
   }
 }
 
-export interface EtcdHarnessOptions {
+export interface KvHarnessOptions {
   /** Default: a fake etcd. */
-  readonly calls?: EtcdCalls;
+  readonly calls?: KvCalls;
   readonly prefix?: string;
   readonly limits?: Partial<typeof LIMITS>;
-  /** Whether {@link EtcdHarness.settle} also replaces the store by one that is restored from the journal. */
+  /** Whether {@link KvHarness.settle} also replaces the store by one that is restored from the journal. */
   readonly failsOver?: boolean;
 }
 
-/** The store of a cluster's active daemon, on a real or fake etcd. */
-export class EtcdHarness extends StoreHarness {
+/** The store of a cluster's active daemon, on a real database or a fake etcd. */
+export class KvHarness extends StoreHarness {
   store!: Store;
   protected override readonly sessionParams = { graceMs: 10_000 };
-  readonly #calls: EtcdCalls;
+  readonly #calls: KvCalls;
   readonly #keys: Keys;
-  readonly #options: EtcdHarnessOptions;
-  #journal!: EtcdJournal;
+  readonly #options: KvHarnessOptions;
+  #journal!: KvJournal;
   #onCommitted: { readonly mark: number; resolve(): void } = { mark: 0, resolve() {} };
 
-  private constructor(options: EtcdHarnessOptions) {
+  private constructor(options: KvHarnessOptions) {
     super();
     this.#calls = options.calls ?? new FakeEtcd().calls();
-    this.#keys = new Keys(options.prefix ?? "t/");
+    this.#keys = new Keys(options.prefix ?? "t/", "the test's keys");
     this.#options = options;
   }
 
-  static async open(options: EtcdHarnessOptions = {}): Promise<EtcdHarness> {
-    const harness = new EtcdHarness(options);
+  static async open(options: KvHarnessOptions = {}): Promise<KvHarness> {
+    const harness = new KvHarness(options);
     await harness.#takeOver();
     return harness;
   }
@@ -166,9 +166,9 @@ export class EtcdHarness extends StoreHarness {
     const active = { ...LINK, term: crypto.randomUUID(), name: "active", host: "", port: 0, key: "" };
     const won = (await terms.takeOver(await terms.read(), active, clock.wallMs()))!;
     const times = { stepDownMs: Infinity, availableMs: Infinity };
-    const journal = this.#journal = new EtcdJournal({ calls, keys, clock, log, won, ...times });
+    const journal = this.#journal = new KvJournal({ calls, keys, clock, log, won, ...times });
     const persistence = {
-      guarantee: "quorum",
+      guarantee: calls.traits.guarantee,
       log,
       journal,
       recovered: await terms.replay(won),
@@ -233,5 +233,5 @@ export class EtcdHarness extends StoreHarness {
 export const STORE_HARNESSES: Readonly<Record<string, () => StoreHarness | Promise<StoreHarness>>> = {
   "a store with lock files": () => new MemoryHarness({ hasLockFiles: true }),
   "an in-memory store": () => new MemoryHarness(),
-  "etcd with a failover after every step": () => EtcdHarness.open({ failsOver: true }),
+  "etcd with a failover after every step": () => KvHarness.open({ failsOver: true }),
 };

@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { EtcdFault } from "../../../server/store/etcd/calls.ts";
+import { KvFault } from "../../../server/store/kv/calls.ts";
 import { GrpcCalls } from "../../../server/store/etcd/grpc_calls.ts";
 import { eventually } from "../eventually.ts";
 import { DIE_WITH_PARENT } from "../tools.ts";
@@ -218,7 +218,7 @@ async function untilServing(url: string): Promise<void> {
         await calls.list({ key: "x", end: "y", limit: 1 });
         return;
       } catch (error) {
-        if (!(error instanceof EtcdFault) || attempt === 100) throw error;
+        if (!(error instanceof KvFault) || attempt === 100) throw error;
         await new Promise((resolve) => setTimeout(resolve, 100));
       }
     }

@@ -4,7 +4,8 @@
  * @module
  */
 import type { EtcdState } from "../../../server/observe/etcd_health.ts";
-import { type EndpointStatus, EtcdFault, type MemberStatus } from "../../../server/store/etcd/calls.ts";
+import type { EndpointStatus, MemberStatus } from "../../../server/store/etcd/member_status.ts";
+import { KvFault } from "../../../server/store/kv/calls.ts";
 
 /** A member that does not respond. */
 export const DOWN = "down";
@@ -26,7 +27,7 @@ export function etcdState(...differences: Difference[]): EtcdState {
 
 function statusOf(endpoint: string, difference: Difference): EndpointStatus {
   if (difference === DOWN) {
-    return { endpoint, fault: new EtcdFault("connection refused", { ambiguous: true, reason: "failed" }) };
+    return { endpoint, fault: new KvFault("connection refused", { ambiguous: true, reason: "failed" }) };
   }
   const health = { endpoint, clusterId: "abc", hasLeader: true };
   if (difference === HIDDEN) return health;

@@ -4,16 +4,18 @@
  * @module
  */
 import { Buffer } from "node:buffer";
+import { ETCD } from "../../../server/store/etcd/traits.ts";
 import {
   type Entry,
-  type EtcdCalls,
-  EtcdFault,
+  type KvCalls,
+  KvFault,
+  type KvTraits,
   type Operation,
   type Outcome,
   type Page,
   type PageQuery,
   type Transaction,
-} from "../../../server/store/etcd/calls.ts";
+} from "../../../server/store/kv/calls.ts";
 import { yieldEventLoop } from "../event_loop.ts";
 
 /** The fault to inject into a transaction. "denied" rejects it because of missing permissions. */
@@ -24,6 +26,7 @@ const REQUEST_BYTES_MAX = 1.5 * 2 ** 20;
 
 /** The simulated cluster. */
 export class FakeEtcd {
+  traits: KvTraits = ETCD;
   revision = 1;
   clusterId: string | undefined = "cdf818194e3a8c32";
   /** Chooses the fault for each transaction. `client` is the argument of {@link calls}. */
@@ -37,8 +40,9 @@ export class FakeEtcd {
   #compacted = 0;
 
   /** Creates a client for one daemon. */
-  calls(client = ""): EtcdCalls {
+  calls(client = ""): KvCalls {
     return {
+      traits: this.traits,
       transact: async (transaction) => {
         await this.#travel();
         const injected = this.faultFor(transaction, client);
@@ -57,7 +61,7 @@ export class FakeEtcd {
     };
   }
 
-  /** Applies a transaction. Throws an EtcdFault. */
+  /** Applies a transaction. Throws a KvFault. */
   transact({ when, then, otherwise }: Transaction): Outcome {
     const puts = [...then, ...otherwise].filter((operation) => operation.do === "put");
     if (puts.reduce((sum, { value }) => sum + value.length, 0) > REQUEST_BYTES_MAX) {
@@ -91,7 +95,8 @@ export class FakeEtcd {
   /** Writes a key, as an operator would. Without a value, deletes it. */
   set(key: string, value?: Uint8Array): void {
     const operation: Operation = value ? { do: "put", key, value } : { do: "delete", key };
-    this.transact({ when: [], then: [operation], otherwise: [] });
+    this.revision++;
+    this.#apply(operation);
   }
 
   /** The keys below a prefix. */
@@ -133,7 +138,7 @@ export class FakeEtcd {
     const { key } = operation;
     if (operation.do === "get") return this.get(key);
     if (operation.do === "put") {
-      const entry = { key, value: operation.value, modified: revision };
+      const entry = { key, value: operation.value };
       this.#versions.getOrInsert(key, []).push({ revision, entry });
     } else {
       for (const deleted of this.#range(key, operation.end ?? `${key}\0`)) {
@@ -151,7 +156,7 @@ export class FakeEtcd {
 
 function fault(
   message: string,
-  { ambiguous = false, reason = "failed" }: { ambiguous?: boolean; reason?: EtcdFault["reason"] },
-): EtcdFault {
-  return new EtcdFault(message, { ambiguous, reason });
+  { ambiguous = false, reason = "failed" }: { ambiguous?: boolean; reason?: KvFault["reason"] },
+): KvFault {
+  return new KvFault(message, { ambiguous, reason });
 }

@@ -15,7 +15,7 @@ const ENVIRONMENT = { ETCD_HEARTBEAT_INTERVAL: "50", ETCD_ELECTION_TIMEOUT: "500
 const FLAGS = [
   "--cluster-validity",
   "3s",
-  withLimit("etcdCallMs", 1_000),
+  withLimit("storeCallMs", 1_000),
   "--heartbeat",
   "500ms",
   "--drain-timeout",

@@ -9,7 +9,7 @@ import { Relay } from "../faults/relay.ts";
 import { withLimit } from "../daemon/limits.ts";
 
 const FLAGS = [
-  ...["--cluster-validity", "3s", withLimit("etcdCallMs", 1_000)],
+  ...["--cluster-validity", "3s", withLimit("storeCallMs", 1_000)],
   ...["--heartbeat", "500ms", "--drain-timeout", "5s"],
 ];
 

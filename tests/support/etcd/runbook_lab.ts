@@ -9,7 +9,8 @@ import { type Client, connect, LockError } from "../../../client/mod.ts";
 import type { ConnectOptions } from "../../../client/typescript/connect.ts";
 import type { ActiveDaemon } from "../../../server/store/election.ts";
 import { GrpcCalls } from "../../../server/store/etcd/grpc_calls.ts";
-import { decodeValue, Keys } from "../../../server/store/etcd/keys.ts";
+import { etcdKeys } from "../../../server/store/etcd/traits.ts";
+import { decodeValue } from "../../../server/store/kv/keys.ts";
 import { temporaryDirectory } from "../daemon/daemon.ts";
 import { eventually, within } from "../eventually.ts";
 import { holdCommand, Machines } from "../machines.ts";
@@ -100,7 +101,7 @@ export class RunbookLab extends AsyncDisposableStack {
     const [cert, key] = ["cert", "key"].map((name) => this.#secret(`servers/${host}/${name}.pem`));
     const tls = () => ({ ca: this.#secret("ca.pem"), cert, key });
     const calls = new GrpcCalls({ endpoints: [`https://${host}:2379`], callMs: 5_000, tls });
-    const { active } = new Keys("distrilock/");
+    const { active } = etcdKeys("distrilock/");
     const { entries } = await calls.list({ key: active, end: `${active}\0`, limit: 1 }).finally(() =>
       calls.close()
     );

@@ -10,8 +10,8 @@ const FOLDERS = [19, 18, 17, 16, 15, 14, 13].map((version) => `/usr/lib/postgres
 /** PostgreSQL refuses to run as root. */
 const NOBODY = 65_534;
 
-/** The server binary (Debian package `postgresql`), if installed. */
-export const POSTGRES = findProgram("postgres", FOLDERS);
+/** The server binary (Debian package `postgresql`), if installed. `TEST_POSTGRES` names another one. */
+export const POSTGRES = Deno.env.get("TEST_POSTGRES") ?? findProgram("postgres", FOLDERS);
 
 /** A running server. */
 export interface PostgresServer extends AsyncDisposable {

@@ -301,8 +301,8 @@ export class Checker {
     for (const { hold: other } of this.#grantsSince(lock.name, world.nowMs - this.#atLeastMsMax)) {
       if (other.id === id || !conflict(other.options.mode, options.mode)) continue;
       const isEarly = world.nowMs < other.sentAtMs + 0.99 * Number(other.options.atLeast ?? 0);
-      // On NFS and etcd every lock is journaled, with no exception for power loss.
-      const isDurable = (store === "etcd" || store === "nfs") && journal === "intact" &&
+      // On NFS and in a database every lock is journaled, with no exception for power loss.
+      const isDurable = store !== "local" && store !== "directory" && journal === "intact" &&
         !this.isRevoked(other.lock);
       const isPromised = isDurable || this.#mustSurvive(other);
       world.check(!isEarly || !isPromised, `[I-20] ${id} cut the minimum hold of ${other.id} short`);

@@ -34,7 +34,7 @@ export interface Process {
 /** The daemons under test. */
 export interface Deployment {
   readonly world: World;
-  readonly store: "directory" | "nfs" | "local" | "etcd";
+  readonly store: "directory" | "nfs" | "local" | "etcd" | "postgres";
   readonly servers: readonly { readonly name: string }[];
   /** The namespace of the workload's locks. Clients add it themselves, but HTTP requests must include it. */
   readonly prefix: string;

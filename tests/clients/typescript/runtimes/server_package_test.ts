@@ -13,6 +13,7 @@ import { BareHost } from "../../../support/daemon/compiled_program.ts";
 import { temporaryDirectory } from "../../../support/daemon/daemon.ts";
 import { codeBlocks } from "../../../support/document_code.ts";
 import { EtcdCluster, NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
+import { NO_POSTGRES, PostgresServer } from "../../../support/postgres/server.ts";
 import { within } from "../../../support/eventually.ts";
 import { openToolbox, runProgram } from "./toolbox.ts";
 
@@ -151,6 +152,16 @@ Deno.test("the server package stores locks in etcd", { ignore: NO_ETCD !== undef
   await using daemon = await host.serve(distrilock, ["--etcd", cluster.urls]);
   await checkLock(daemon.server);
 });
+
+Deno.test(
+  "the server package stores locks in PostgreSQL",
+  { ignore: NO_POSTGRES !== undefined },
+  async () => {
+    await using server = await PostgresServer.create();
+    await using daemon = await host.serve(distrilock, ["--postgres", server.url]);
+    await checkLock(daemon.server);
+  },
+);
 
 Deno.test("the server package runs doctor's second process inside a project", async () => {
   const { output, errors } = await host.run("sh", [

@@ -6,7 +6,7 @@
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { type Client, connect } from "../../../../client/mod.ts";
 import { runDoctor } from "../../../../server/cli/doctor.ts";
-import { EtcdFault, put } from "../../../../server/store/etcd/calls.ts";
+import { KvFault, put } from "../../../../server/store/kv/calls.ts";
 import { GrpcCalls } from "../../../../server/store/etcd/grpc_calls.ts";
 import { hasOpenssl } from "../../../support/daemon/certificates.ts";
 import { startCommand } from "../../../support/daemon/command.ts";
@@ -129,7 +129,7 @@ Deno.test({
     const ca = Deno.readTextFileSync(`${path}/ca.pem`);
     for (const tls of [{ ca }, {}]) {
       const calls = new GrpcCalls({ endpoints: [cluster.urls], callMs: 2_000, tls: () => tls });
-      await rejects(calls.transact(WRITE), EtcdFault);
+      await rejects(calls.transact(WRITE), KvFault);
       calls.close();
     }
   },
@@ -270,7 +270,7 @@ Deno.test({
     const unauthorized = login(cluster, "other");
     await rejects(
       unauthorized.transact(WRITE),
-      (error) => error instanceof EtcdFault && error.reason === "denied",
+      (error) => error instanceof KvFault && error.reason === "denied",
     );
     unauthorized.close();
     using directory = temporaryDirectory();

@@ -1,7 +1,7 @@
 import { deepEqual, equal, rejects } from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { EtcdProbe } from "../../../../server/observe/etcd_probe.ts";
-import { EtcdFault, get, put } from "../../../../server/store/etcd/calls.ts";
+import { get, KvFault, put } from "../../../../server/store/kv/calls.ts";
 import { GrpcCalls } from "../../../../server/store/etcd/grpc_calls.ts";
 import { EtcdCluster, NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
 import { eventually } from "../../../support/eventually.ts";
@@ -22,7 +22,7 @@ Deno.test({
   const first = await calls.transact(create);
   const { succeeded, found: [entry] } = await calls.transact(create);
   deepEqual([first.succeeded, succeeded], [true, false]);
-  deepEqual([Buffer.from(entry!.value), entry!.modified], [ONE, first.revision]);
+  deepEqual(Buffer.from(entry!.value), ONE);
   const remove = (value: Buffer) =>
     calls.transact({
       when: [{ key: "a/1", value }],
@@ -45,7 +45,7 @@ Deno.test({
   await write();
   const [first] = cluster.members;
   await first?.kill();
-  await rejects(write(), (error) => error instanceof EtcdFault && error.ambiguous);
+  await rejects(write(), (error) => error instanceof KvFault && error.ambiguous);
   await eventually("a write works", async () => {
     try {
       await write();
@@ -60,7 +60,7 @@ Deno.test({
   await rejects(
     calls.transact({ when: [], then: [put("k", new Uint8Array(1_600_000))], otherwise: [] }),
     (error) => {
-      return error instanceof EtcdFault && !error.ambiguous && error.reason === "invalid";
+      return error instanceof KvFault && !error.ambiguous && error.reason === "invalid";
     },
   );
 });

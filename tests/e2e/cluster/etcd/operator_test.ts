@@ -29,7 +29,7 @@ import { withLimit } from "../../../support/daemon/limits.ts";
 const LONG_MS = 30_000;
 /** The clients' grace period, long enough for a heavily loaded machine. */
 const GRACE_MS = 15_000;
-const FLAGS = ["--cluster-validity", "3s", withLimit("etcdCallMs", 1_000), "--heartbeat", "1s"];
+const FLAGS = ["--cluster-validity", "3s", withLimit("storeCallMs", 1_000), "--heartbeat", "1s"];
 
 Deno.test({
   name: "[I-1] [I-2] [I-6] replacing each member in turn, including the leader, loses no lock or request",

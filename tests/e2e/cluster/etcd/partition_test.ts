@@ -71,7 +71,7 @@ Deno.test({
       cluster.urls,
       "--cluster-validity",
       `${VALIDITY_MS}ms`,
-      withLimit("etcdCallMs", 1_000),
+      withLimit("storeCallMs", 1_000),
       "--heartbeat",
       "1s",
     ];

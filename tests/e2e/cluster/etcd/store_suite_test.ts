@@ -2,7 +2,7 @@ import { GrpcCalls } from "../../../../server/store/etcd/grpc_calls.ts";
 import { STORE_SCENARIOS } from "../../../conformance/store_suite.ts";
 import { EtcdCluster, NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
 import { runStoreScenario } from "../../../support/daemon/store_scenario.ts";
-import { EtcdHarness } from "../../../support/daemon/store_harness.ts";
+import { KvHarness } from "../../../support/daemon/store_harness.ts";
 
 Deno.test({
   name: "the store suite passes on a real three-member etcd, with a failover after every step",
@@ -12,7 +12,7 @@ Deno.test({
     for (const [index, [name, scenario]] of Object.entries(STORE_SCENARIOS).entries()) {
       await test.step(name, async () => {
         const calls = new GrpcCalls({ endpoints: cluster.urls.split(","), callMs: 2_000 });
-        await using fixture = await EtcdHarness.open({ prefix: `t${index}/`, calls, failsOver: true });
+        await using fixture = await KvHarness.open({ prefix: `t${index}/`, calls, failsOver: true });
         await runStoreScenario(fixture, scenario);
       });
     }

@@ -10,11 +10,11 @@ import { Service } from "../../../../server/service.ts";
 import { Leases } from "../../../../server/session/leases.ts";
 import { Sessions } from "../../../../server/session/sessions.ts";
 import { LINK } from "../../../../server/store/election.ts";
-import { EtcdFault } from "../../../../server/store/etcd/calls.ts";
-import { Terms } from "../../../../server/store/etcd/terms.ts";
-import { EtcdJournal } from "../../../../server/store/etcd/journal.ts";
-import { decodeValue, encodeValue, type Head } from "../../../../server/store/etcd/keys.ts";
-import { repairEtcd } from "../../../../server/store/etcd/repair.ts";
+import { KvFault } from "../../../../server/store/kv/calls.ts";
+import { Terms } from "../../../../server/store/kv/terms.ts";
+import { KvJournal } from "../../../../server/store/kv/journal.ts";
+import { decodeValue, encodeValue, type Head } from "../../../../server/store/kv/keys.ts";
+import { repairKv } from "../../../../server/store/kv/repair.ts";
 import type { JournalRecord } from "../../../../server/store/journal/records.ts";
 import { Store } from "../../../../server/store/store.ts";
 import { eventually } from "../../../support/eventually.ts";
@@ -58,7 +58,7 @@ async function append(etcd: FakeEtcd, records: readonly JournalRecord[]): Promis
   const terms = new Terms(calls, KEYS);
   const won = (await terms.takeOver(await terms.read(), GHOST, Date.now()))!;
   const times = { stepDownMs: Infinity, availableMs: Infinity };
-  const journal = new EtcdJournal({ calls, keys: KEYS, clock: SYSTEM_CLOCK, log: SILENT_LOG, won, ...times });
+  const journal = new KvJournal({ calls, keys: KEYS, clock: SYSTEM_CLOCK, log: SILENT_LOG, won, ...times });
   journal.append(records);
   await journal.release();
 }
@@ -158,7 +158,7 @@ Deno.test("[I-21] a journal with conflicting locks is reported as damage, and re
   match(refused.body.detail, /is damaged: two of its locks conflict.* Run "distrilock repair"/);
   equal(refused.body.detail.includes("payroll"), false, "the error reveals no lock name");
 
-  equal((await repairEtcd(etcd.calls(), KEYS, SYSTEM_CLOCK))?.kept, 1);
+  equal((await repairKv(etcd.calls(), KEYS, SYSTEM_CLOCK))?.kept, 1);
   await cluster.logged("store.recovery");
   const { body: { held } } = await rest.request("GET /v1/who?name=payroll");
   deepEqual(held.map(({ session }: { session: string }) => session), [newer.lock.split(".")[0]]);
@@ -198,7 +198,7 @@ Deno.test("a replay that fails leaves no unhandled rejection of the page that it
     return sleep(50);
   };
 
-  await rejects(terms.replay(stored!, pause), EtcdFault);
+  await rejects(terms.replay(stored!, pause), KvFault);
 });
 
 Deno.test("[I-21] chunks that a deposed daemon has staged never become part of the journal", async () => {
@@ -268,7 +268,7 @@ Deno.test("[I-21] without a head, repair finds the locks of a journal that has b
   }
   etcd.set(KEYS.head);
 
-  equal((await repairEtcd(etcd.calls(), KEYS, SYSTEM_CLOCK))?.kept, 1);
+  equal((await repairKv(etcd.calls(), KEYS, SYSTEM_CLOCK))?.kept, 1);
 });
 
 Deno.test("a journal that is as large as its last snapshot is not compacted again, even after a takeover", async () => {

@@ -3,7 +3,7 @@ import { deepEqual, equal } from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "../../../../client/mod.ts";
 import type { HostSpeed } from "../../../../server/observe/host_condition.ts";
-import { EtcdFault } from "../../../../server/store/etcd/calls.ts";
+import { KvFault } from "../../../../server/store/kv/calls.ts";
 import { TestCluster } from "../../../support/etcd/test_cluster.ts";
 import { eventually } from "../../../support/eventually.ts";
 
@@ -101,7 +101,7 @@ async function expectTermSurvives(slowMs: number, roundTripMs: number, flags: st
     ...calls,
     async transact(transaction, timeoutMs = Infinity) {
       await sleep(Math.min(latencyMs, timeoutMs));
-      if (latencyMs > timeoutMs) throw new EtcdFault("no response", { ambiguous: true, reason: "failed" });
+      if (latencyMs > timeoutMs) throw new KvFault("no response", { ambiguous: true, reason: "failed" });
       if (latencyMs > 0) slowCommits++;
       return await calls.transact(transaction);
     },

@@ -36,7 +36,7 @@ Deno.test("DEFAULT_LIMITS match the documentation", () => {
     eventReplayMs: 10_000,
     drainTimeoutMs: 30_000,
     clusterValidityMs: 10_000,
-    etcdCallMs: 2_000,
+    storeCallMs: 2_000,
   });
 });
 

@@ -3,12 +3,12 @@ import { equal, match } from "node:assert/strict";
 import type { Acquire } from "../../../../server/lock/commands.ts";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import { Values } from "../../../../server/store/values.ts";
-import { EtcdHarness, MemoryHarness, type StoreHarness } from "../../../support/daemon/store_harness.ts";
+import { KvHarness, MemoryHarness, type StoreHarness } from "../../../support/daemon/store_harness.ts";
 import { StoreClient } from "./store_client.ts";
 
 const STORE_HARNESSES = {
   "a directory": (options = {}) => new MemoryHarness({ ...options, hasLockFiles: true }),
-  "etcd": (options = {}) => EtcdHarness.open(options),
+  "etcd": (options = {}) => KvHarness.open(options),
 };
 
 const TRY_SHARED = { mode: "PR", waitMs: 0 } as const;

@@ -1,7 +1,7 @@
 import { deepEqual, equal, rejects } from "node:assert/strict";
 import { join, mayBootstrap, MEMBERS_PATH, Peers } from "../../../../../server/cluster/managed/member.ts";
 import type { ManagedCluster } from "../../../../../server/config/managed_cluster.ts";
-import { EtcdFault } from "../../../../../server/store/etcd/calls.ts";
+import { KvFault } from "../../../../../server/store/kv/calls.ts";
 import type { ClusterMember, Membership } from "../../../../../server/store/etcd/grpc_calls.ts";
 
 const HOSTS = ["10.0.0.1", "10.0.0.2", "10.0.0.3"].map((host) => ({ host, port: 2379 }));
@@ -78,7 +78,7 @@ Deno.test("join retries after it has removed its entry, and names members that h
   const fake = new FakeMembership(["a", "10.0.0.1"], ["b", "10.0.0.2", ""], ["c", "10.0.0.3", ""]);
   fake.addLearner = () => {
     fake.addLearner = FakeMembership.prototype.addLearner;
-    return Promise.reject(new EtcdFault("unhealthy cluster", { ambiguous: true, reason: "failed" }));
+    return Promise.reject(new KvFault("unhealthy cluster", { ambiguous: true, reason: "failed" }));
   };
   const members = await join(CLUSTER, { membership: fake, onWait() {}, signal: AbortSignal.timeout(5_000) });
   deepEqual(members.map(({ name }) => name), ["10.0.0.1", "member-b", "10.0.0.3:2379"]);
@@ -87,7 +87,7 @@ Deno.test("join retries after it has removed its entry, and names members that h
 Deno.test("join reports why it is waiting, and lists members missing from --etcd-managed", async () => {
   const fake = new FakeMembership(["a", "10.0.0.1"], ["c", "10.0.0.3"], ["d", "10.0.0.4"]);
   fake.addLearner = () =>
-    Promise.reject(new EtcdFault("unhealthy cluster", { ambiguous: true, reason: "failed" }));
+    Promise.reject(new KvFault("unhealthy cluster", { ambiguous: true, reason: "failed" }));
   const { members, waitReasons } = joinOnce(fake);
   await rejects(members, { name: "AbortError" });
   deepEqual(waitReasons, [
@@ -98,7 +98,7 @@ Deno.test("join reports why it is waiting, and lists members missing from --etcd
 
 Deno.test("join reports the role that its user lacks", async () => {
   const fake = new FakeMembership(["a", "10.0.0.1"], ["c", "10.0.0.3"]);
-  fake.addLearner = () => Promise.reject(new EtcdFault("denied", { ambiguous: false, reason: "denied" }));
+  fake.addLearner = () => Promise.reject(new KvFault("denied", { ambiguous: false, reason: "denied" }));
   const { members, waitReasons } = joinOnce(fake);
   await rejects(members, { name: "AbortError" });
   deepEqual(waitReasons, [

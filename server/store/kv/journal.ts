@@ -1,7 +1,7 @@
 /**
- * The active daemon's journal in etcd, for one term. It sends one transaction at a time, each conditional on
- * the head that the previous one wrote, and releases the output that each transaction confirms. The safety
- * argument is in `docs/internals/design/cluster.md#the-journal-in-etcd`.
+ * The active daemon's journal in a database, for one term. It sends one transaction at a time, each
+ * conditional on the head that the previous one wrote, and releases the output that each transaction
+ * confirms. The safety argument is in `docs/internals/design/cluster.md#the-journal-in-a-database`.
  *
  * ```text
  *   WRITING ◀──▶ FULL
@@ -9,7 +9,8 @@
  * ```
  *
  * - WRITING: batches are committed, or retried until their outcome is known.
- * - FULL: etcd refuses writes. Reads keep confirming the term, so that holders keep their locks.
+ * - FULL: the database refuses writes. Linearizable reads keep confirming the term, so that holders keep
+ *   their locks. PostgreSQL has no such reads, and never reaches this state.
  * - ENDED: nothing more is sent. The daemon must discard its table.
  *
  * @module
@@ -24,16 +25,17 @@ import { encodeLines } from "../journal/codec.ts";
 import type { JournalRecord, JournalSink } from "../journal/records.ts";
 import {
   describeOutage,
-  type EtcdCalls,
-  EtcdFault,
   type FaultReason,
   get,
+  hasIdentityChanged,
+  type KvCalls,
+  KvFault,
   type Operation,
   type Outcome,
   put,
 } from "./calls.ts";
 import type { StoredHead } from "./terms.ts";
-import { encodeChunk, encodeValue, type Head, type Keys, weightOf } from "./keys.ts";
+import { encodeChunk, encodeValue, type Head, type Keys, type Progress, weightOf } from "./keys.ts";
 
 /** The head is written at least this often. That records the time, and shows standbys that we are alive. */
 export const HEARTBEAT_MS = 500;
@@ -41,18 +43,14 @@ export const HEARTBEAT_MS = 500;
 const CHUNK_BYTES_MAX = 512 * 1_024;
 /** A snapshot starts when the journal exceeds this weight, and twice that of the last snapshot. */
 const SNAPSHOT_WEIGHT_MIN = 2 * 2 ** 20;
-/** The first timeout of a transaction. etcd drops proposals silently when its leader changes. */
-const TIMEOUT_MS_MIN = 500;
-/** etcd elects a leader within this time. Timeouts that go on for longer suggest that etcd is slow. */
+/** etcd elects a leader within this time. Timeouts that go on for longer suggest a slow database. */
 const ELECTION_MS = 2_500;
 const RETRY_PAUSE_MS = 50;
 const FULL_PAUSE_MS = 200;
 
-const FULL = describeOutage("no-space");
-
-/** Options of {@link EtcdJournal}. */
-export interface EtcdJournalOptions {
-  readonly calls: EtcdCalls;
+/** Options of {@link KvJournal}. */
+export interface KvJournalOptions {
+  readonly calls: KvCalls;
   readonly keys: Keys;
   readonly clock: Clock;
   readonly log: Log;
@@ -62,25 +60,27 @@ export interface EtcdJournalOptions {
   readonly stepDownMs: number;
   /** How old the last confirmation may be while the journal counts as available. */
   readonly availableMs: number;
-  /** Returns the network's latest round trip to etcd, or 0 if it is unknown. */
+  /** Returns the network's latest round trip to the database, or 0 if it is unknown. */
   readonly roundTripMs?: (() => number) | undefined;
   /** For tests. */
   readonly sizes?: { readonly chunkBytesMax: number; readonly snapshotWeightMin: number } | undefined;
 }
 
-/** Commits the records of one term to etcd, in batches. */
-export class EtcdJournal implements JournalSink {
+/** Commits the records of one term, in batches. */
+export class KvJournal implements JournalSink {
   /** The journal's time at monotonic zero. The time between two terms does not count. */
   readonly epochMs: number;
   /** Resolves when the term has ended. Rejects only on an internal error. */
   readonly ended: Promise<TermEnd>;
   /** Undefined while the table is being restored. */
   #host: JournalHost | undefined;
-  readonly #options: EtcdJournalOptions;
-  readonly #sizes: NonNullable<EtcdJournalOptions["sizes"]>;
+  readonly #options: KvJournalOptions;
+  readonly #sizes: NonNullable<KvJournalOptions["sizes"]>;
   #state: "writing" | "full" | { readonly end: TermEnd } = "writing";
   #head: Head;
   #headBytes: Uint8Array;
+  /** The last head whose write is known to have been acknowledged. */
+  #acknowledged: Progress | undefined;
   #token: number;
   /** The lines for the next batch. */
   #lines: Buffer[] = [];
@@ -94,7 +94,7 @@ export class EtcdJournal implements JournalSink {
   /** When the last successful transaction, and the last write, were sent. */
   #confirmedMs: number;
   #writtenMs: number;
-  #timeoutMs = TIMEOUT_MS_MIN;
+  #timeoutMs: number;
   /** Why transactions fail. It is the default while one is merely slow. */
   #failure: FaultReason = "failed";
   /** The number of transactions sent, and whether one is in flight. */
@@ -104,11 +104,13 @@ export class EtcdJournal implements JournalSink {
   #snapshot: { first?: number; isComplete: boolean } | undefined;
 
   /** Starts the heartbeats. */
-  constructor(options: EtcdJournalOptions) {
-    const { won: { head, bytes }, clock } = this.#options = options;
+  constructor(options: KvJournalOptions) {
+    const { won: { head, bytes }, clock, calls: { traits } } = this.#options = options;
     this.#sizes = options.sizes ?? { chunkBytesMax: CHUNK_BYTES_MAX, snapshotWeightMin: SNAPSHOT_WEIGHT_MIN };
     this.#head = head;
     this.#headBytes = bytes;
+    this.#acknowledged = traits.hasLinearizableReads ? head : head.acknowledged;
+    this.#timeoutMs = traits.timeoutMsMin;
     this.#token = head.token;
     this.#confirmedMs = this.#writtenMs = clock.now();
     this.epochMs = head.atMs - clock.now();
@@ -122,9 +124,9 @@ export class EtcdJournal implements JournalSink {
     this.wake();
   }
 
-  /** The last head that is known to have been written. */
-  get head(): Head {
-    return this.#head;
+  /** The last head whose write is known to have been acknowledged. */
+  get acknowledged(): Progress | undefined {
+    return this.#acknowledged;
   }
 
   /** Appends the request for the recovery that the head calls for. One batch replaces the mark by it. */
@@ -133,7 +135,7 @@ export class EtcdJournal implements JournalSink {
     this.append(records);
   }
 
-  /** Whether etcd has recently confirmed that this daemon is active. */
+  /** Whether the database has recently confirmed that this daemon is active. */
   get isConfirmed(): boolean {
     const { clock, availableMs } = this.#options;
     return !this.#end && clock.now() - this.#confirmedMs < availableMs;
@@ -142,20 +144,28 @@ export class EtcdJournal implements JournalSink {
   /** Why nothing can be committed at the moment, if that is the case. */
   get outage(): string | undefined {
     if (this.#end && this.#end !== "unconfirmed") return "this server is no longer active.";
-    if (this.#state === "full") return FULL;
+    if (this.#state === "full") return this.#describe("no-space");
     // This failure is permanent, so clients need not wait for the last confirmation to age.
-    if (this.#failure === "replaced") return describeOutage(this.#failure);
-    return this.isConfirmed ? undefined : describeOutage(this.#failure);
+    if (this.#failure === "replaced") return this.#describe(this.#failure);
+    return this.isConfirmed ? undefined : this.#describe(this.#failure);
+  }
+
+  #describe(reason: FaultReason): string {
+    return describeOutage(this.#options.calls.traits, reason);
+  }
+
+  get #hasLinearizableReads(): boolean {
+    return this.#options.calls.traits.hasLinearizableReads;
   }
 
   get #end(): TermEnd | undefined {
     return typeof this.#state === "object" ? this.#state.end : undefined;
   }
 
-  /** Returns the next fencing token, or a fault while etcd is full. The next batch commits the counter. */
+  /** Returns the next fencing token, or a fault while the database is full. The next batch commits it. */
   nextToken(): number | Fault {
     if (this.#state !== "full") return ++this.#token;
-    return { code: "STORE_UNAVAILABLE", message: `Cannot grant the lock: ${FULL}` };
+    return { code: "STORE_UNAVAILABLE", message: `Cannot grant the lock: ${this.#describe("no-space")}` };
   }
 
   /** See `Persistence.raiseTokens`. The next batch commits the change, before any response. */
@@ -198,7 +208,7 @@ export class EtcdJournal implements JournalSink {
     return this.ended;
   }
 
-  /** Ends the term without writing to etcd. */
+  /** Ends the term without writing to the database. */
   close(): void {
     this.#finish("unconfirmed");
   }
@@ -235,7 +245,7 @@ export class EtcdJournal implements JournalSink {
     const next = this.#nextHead(end);
     const { first, token } = this.#head;
     const isUnchanged = puts.length === 0 && !endsSnapshot && next.token === token && !next.isReleased;
-    if (isUnchanged && !isHeartbeat) {
+    if (isUnchanged && !isHeartbeat && this.#hasLinearizableReads) {
       // A read is enough to confirm the term.
       await this.#transact([], this.#head);
     } else {
@@ -246,6 +256,11 @@ export class EtcdJournal implements JournalSink {
         operations.push({ do: "delete", key: keys.chunk(first), end: keys.chunk(next.first) });
       }
       await this.#write(operations, next);
+    }
+    // A retry has found its own head, but that commit may be missing from the synchronous replica. The
+    // acknowledgement of a later commit covers it, because the replica receives them in order.
+    while (!this.#end && this.#acknowledged?.sequence !== this.#head.sequence) {
+      await this.#write([], this.#head);
     }
     if (this.#end) return;
     assert(this.#attempts > attemptsBefore, "output waits for a transaction that was sent after it");
@@ -279,6 +294,7 @@ export class EtcdJournal implements JournalSink {
       end,
       token: this.#token,
       atMs,
+      writtenAtMs: Math.floor(this.#options.clock.wallMs()),
       isRestoring: this.#host ? undefined : true,
       loss: this.#hasRecovery ? undefined : this.#head.loss,
     };
@@ -295,7 +311,8 @@ export class EtcdJournal implements JournalSink {
     assert(head.first >= first && head.end >= end && head.first <= head.end, "the range only moves forward");
     assert(head.token >= token, "the token counter never falls");
     this.#writtenMs = this.#options.clock.now();
-    return this.#transact(operations, { ...head, sequence: this.#head.sequence + 1 });
+    const acknowledged = this.#hasLinearizableReads ? undefined : this.#acknowledged;
+    return this.#transact(operations, { ...head, sequence: this.#head.sequence + 1, acknowledged });
   }
 
   /**
@@ -311,7 +328,7 @@ export class EtcdJournal implements JournalSink {
       let outcome = await this.#attempt(then);
       if (outcome === "no-space") {
         if (this.#state === "writing") {
-          log.error("etcd.full", { finding: `${FULL} See "distrilock doctor".` });
+          log.error("store.full", { finding: `${this.#describe("no-space")} See "distrilock doctor".` });
         }
         if (!this.#end) this.#state = "full";
         const mark = this.#host?.gate.mark ?? 0;
@@ -324,11 +341,16 @@ export class EtcdJournal implements JournalSink {
         }
       }
       if (typeof outcome === "string" || this.#end) continue;
+      // No daemon has fenced this one, but only a new takeover can decide whether the failover was a loss.
+      if (!outcome.succeeded && hasIdentityChanged(this.#head, outcome)) return this.#finish("unconfirmed");
       const found = outcome.found[0]?.value;
       // If the head is already `next`, an earlier attempt was applied although its response was lost.
       const isApplied = outcome.succeeded || (found !== undefined && Buffer.compare(found, bytes) === 0);
       if (!isApplied) return this.#finish("fenced");
       if (outcome.succeeded) this.#state = "writing";
+      if (outcome.succeeded || this.#hasLinearizableReads) {
+        this.#acknowledged = { term: next.term, sequence: next.sequence, token: next.token };
+      }
       this.#head = next;
       this.#headBytes = bytes;
       return;
@@ -340,14 +362,16 @@ export class EtcdJournal implements JournalSink {
    */
   async #attempt(then: readonly Operation[]): Promise<Outcome | "no-space" | "failed"> {
     const { calls, keys, clock, log, stepDownMs } = this.#options;
+    const { timeoutMsMin } = calls.traits;
     const sentMs = clock.now();
     const transaction = {
+      identity: this.#head,
       when: [{ key: keys.head, value: this.#headBytes }],
       then,
       otherwise: [get(keys.head)],
     };
-    // After a pause of this process, the time may be up although etcd is healthy, so always try once.
-    const leftMs = Math.max(this.#confirmedMs + stepDownMs - sentMs, TIMEOUT_MS_MIN);
+    // After a pause of this process, the time may be up although the database works, so always try once.
+    const leftMs = Math.max(this.#confirmedMs + stepDownMs - sentMs, timeoutMsMin);
     // When the network slows down, growing the timeout by failures alone takes nearly until the step-down.
     this.#timeoutMs = Math.max(this.#timeoutMs, 4 * (this.#options.roundTripMs?.() ?? 0));
     assert(!this.#isInFlight, "one transaction is in flight at a time");
@@ -355,19 +379,21 @@ export class EtcdJournal implements JournalSink {
     this.#attempts++;
     try {
       const outcome = await calls.transact(transaction, Math.min(this.#timeoutMs, leftMs));
-      this.#confirmedMs = sentMs;
-      this.#failure = "failed";
+      if (outcome.succeeded || this.#hasLinearizableReads) {
+        this.#confirmedMs = sentMs;
+        this.#failure = "failed";
+      }
       this.#host?.record?.("ok", (clock.now() - sentMs) / 1_000);
-      // Follow a slow etcd's latency, and forget it gradually, because reads are faster than writes.
-      this.#timeoutMs = Math.max(TIMEOUT_MS_MIN, 4 * (clock.now() - sentMs), 0.9 * this.#timeoutMs);
+      // Follow a slow database's latency, and forget it gradually, because reads are faster than writes.
+      this.#timeoutMs = Math.max(timeoutMsMin, 4 * (clock.now() - sentMs), 0.9 * this.#timeoutMs);
       return outcome;
     } catch (error) {
-      if (!(error instanceof EtcdFault)) throw error;
+      if (!(error instanceof KvFault)) throw error;
       this.#host?.record?.("failed", (clock.now() - sentMs) / 1_000);
-      if (error.reason === "no-space") return "no-space";
+      if (error.reason === "no-space" && this.#hasLinearizableReads) return "no-space";
       if (this.#end) return "failed";
       this.#failure = error.reason;
-      log.warn("etcd.call_failed", { error: error.message });
+      log.warn("store.call_failed", { error: error.message });
       // Each abandoned write adds to a slow disk's queue, so a timeout that kept growing gently would never
       // catch up before the step-down.
       const growth = clock.now() - this.#confirmedMs < ELECTION_MS ? 1.25 : 2;

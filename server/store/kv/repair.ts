@@ -13,9 +13,9 @@ import { FORMAT, JournalDamagedError } from "../journal/format.ts";
 import { Replay } from "../journal/replay.ts";
 import { type Repaired, type RepairOptions, requestRepair } from "../repair.ts";
 import { floorAfterLoss } from "../token_floor.ts";
-import { type Entry, type EtcdCalls, EtcdFault, get, put } from "./calls.ts";
+import { type DatabaseIdentity, type Entry, get, identityOf, type KvCalls, KvFault, put } from "./calls.ts";
 import { type StoredHead, Terms } from "./terms.ts";
-import { EtcdJournal } from "./journal.ts";
+import { KvJournal } from "./journal.ts";
 import {
   decodeChunk,
   decodeValue,
@@ -27,14 +27,15 @@ import {
 } from "./keys.ts";
 
 const REPAIR_TIMEOUT_MS = 10_000;
+const READ_ATTEMPTS_MAX = 5;
 
 /**
  * Replaces a damaged journal by a snapshot of its intact lines, in a term of its own, and requests a
- * recovery. Resolves to undefined if that is not needed. Rejects with an EtcdFault, or if the format is not
+ * recovery. Resolves to undefined if that is not needed. Rejects with a KvFault, or if the format is not
  * ours.
  */
-export async function repairEtcd(
-  calls: EtcdCalls,
+export async function repairKv(
+  calls: KvCalls,
   keys: Keys,
   clock: Clock,
   { cause, tokensAbove }: RepairOptions = {},
@@ -48,18 +49,18 @@ export async function repairEtcd(
   return isNeeded ? await repair.run(cause, floor) : undefined;
 }
 
-/** Whether the next daemon would refuse the journal. Rejects with an EtcdFault. */
-export function isEtcdDamaged(calls: EtcdCalls, keys: Keys, clock: Clock): Promise<boolean> {
+/** Whether the next daemon would refuse the journal. Rejects with a KvFault. */
+export function isKvDamaged(calls: KvCalls, keys: Keys, clock: Clock): Promise<boolean> {
   return new Repair(calls, keys, clock).isNeeded();
 }
 
 class Repair {
-  readonly #calls: EtcdCalls;
+  readonly #calls: KvCalls;
   readonly #keys: Keys;
   readonly #clock: Clock;
   readonly #terms: Terms;
 
-  constructor(calls: EtcdCalls, keys: Keys, clock: Clock) {
+  constructor(calls: KvCalls, keys: Keys, clock: Clock) {
     this.#calls = calls;
     this.#keys = keys;
     this.#clock = clock;
@@ -67,14 +68,18 @@ class Repair {
   }
 
   async isNeeded(): Promise<boolean> {
-    try {
-      const { stored, revision } = await this.#terms.read();
-      // Chunks without a head are damage too.
-      if (!stored) return (await this.#readChunks(undefined)).length > 0;
-      return (await this.#terms.replay({ ...stored, revision })).hasConflict;
-    } catch (error) {
-      if (error instanceof JournalDamagedError) return true;
-      throw error;
+    for (let attempt = 1;; attempt++) {
+      try {
+        const { stored } = await this.#terms.read();
+        // Chunks without a head are damage too.
+        if (!stored) return (await this.#readChunks(undefined)).length > 0;
+        return (await this.#terms.replay(stored)).hasConflict;
+      } catch (error) {
+        if (error instanceof JournalDamagedError) return true;
+        // The active daemon has finished a snapshot meanwhile.
+        const isOvertaken = error instanceof KvFault && error.reason === "compacted";
+        if (!isOvertaken || attempt === READ_ATTEMPTS_MAX) throw error;
+      }
     }
   }
 
@@ -96,7 +101,7 @@ class Repair {
     const [calls, keys, clock] = [this.#calls, this.#keys, this.#clock];
     const { won, token } = await this.#takeOver(cause ?? "repair", floor);
     // Read only now, because an active daemon that has not noticed the damage commits until it is fenced.
-    const replay = replayIntactLines(await this.#readChunks(won.head));
+    const replay = replayIntactLines(await this.#readChunks(won));
     const repaired = requestRepair(replay, {
       cause,
       token,
@@ -104,13 +109,13 @@ class Repair {
       wallMs: clock.wallMs(),
     });
     const times = { stepDownMs: REPAIR_TIMEOUT_MS, availableMs: REPAIR_TIMEOUT_MS };
-    const journal = new EtcdJournal({ calls, keys, clock, log: SILENT_LOG, won, ...times });
+    const journal = new KvJournal({ calls, keys, clock, log: SILENT_LOG, won, ...times });
     journal.raiseTokens(repaired.tokenFloor);
     journal.beginCompaction();
     journal.appendRecovery([...replay.records()]);
     journal.finishCompaction();
     if (await journal.release() === "released") return repaired;
-    throw new EtcdFault("the repair was interrupted, so run it again", { ambiguous: true, reason: "failed" });
+    throw new KvFault("the repair was interrupted, so run it again", { ambiguous: true, reason: "failed" });
   }
 
   /** The new head is marked, so that a daemon recovers even if the repair is interrupted. */
@@ -118,12 +123,12 @@ class Repair {
     const active = repairingDaemon();
     // This may take several attempts, because a daemon that has found the damage keeps writing heartbeats.
     for (;;) {
-      const { bytes, clusterId } = await this.#read(this.#keys.head);
+      const { bytes, identity } = await this.#read(this.#keys.head);
       const head = (bytes && decodeValue<Head>(bytes)) ?? await this.#reconstructHead();
       const [token, wallMs] = [Math.max(head.token, floor), this.#clock.wallMs()];
       const tokenFloor = floorAfterLoss(token, wallMs, wallMs);
       const loss = { cause, sequence: head.sequence };
-      const basis = { stored: { head, bytes }, tokenFloor, clusterId, loss };
+      const basis = { stored: { head, bytes }, tokenFloor, identity, loss, isRepair: true };
       const won = await this.#terms.takeOver(basis, active, wallMs);
       if (won) return { won, token };
     }
@@ -150,14 +155,14 @@ class Repair {
     };
   }
 
-  async #read(key: string): Promise<{ bytes: Uint8Array | undefined; clusterId: string | undefined }> {
-    const { found, clusterId } = await this.#calls.transact({ when: [], then: [get(key)], otherwise: [] });
-    return { bytes: found[0]?.value, clusterId };
+  async #read(key: string): Promise<{ bytes: Uint8Array | undefined; identity: DatabaseIdentity }> {
+    const outcome = await this.#calls.transact({ when: [], then: [get(key)], otherwise: [] });
+    return { bytes: outcome.found[0]?.value, identity: identityOf(outcome) };
   }
 
   /** Reads the committed chunks or, without a head, all of them. */
-  async #readChunks(head: Head | undefined): Promise<Entry[]> {
-    const pages = this.#terms.pages(head?.first ?? 0, head?.end ?? POSITION_MAX, 0);
+  async #readChunks(won: StoredHead | undefined): Promise<Entry[]> {
+    const pages = this.#terms.pages(won?.head.first ?? 0, won?.head.end ?? POSITION_MAX, won);
     return (await Array.fromAsync(pages)).flat();
   }
 }

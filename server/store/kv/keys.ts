@@ -1,5 +1,5 @@
 /**
- * What a cluster stores in etcd. All keys share the prefix `--etcd-prefix`.
+ * What a cluster stores in its database. All keys share a prefix.
  *
  * | key | content |
  * |---|---|
@@ -9,7 +9,7 @@
  * | `floor` | a lower bound for fencing tokens, from `distrilock repair --tokens-above` |
  *
  * A chunk's position is the previous chunk's position plus that chunk's {@link weightOf weight}. A range of
- * positions therefore bounds the size of a read, which etcd's own limit on the number of keys does not.
+ * positions therefore bounds the size of a read, which a limit on the number of keys does not.
  *
  * @module
  */
@@ -18,6 +18,7 @@ import { deflateRawSync, inflateRawSync } from "node:zlib";
 import type { RecoveryCause } from "../../../client/protocol/messages.ts";
 import { decodeLines, encodeLine } from "../journal/codec.ts";
 import { type Format, JournalDamagedError } from "../journal/format.ts";
+import type { DatabaseIdentity } from "./calls.ts";
 
 /** A position after every chunk. */
 export const POSITION_MAX = Number.MAX_SAFE_INTEGER;
@@ -26,13 +27,16 @@ const COMPRESSED_BYTES_MIN = 2_048;
 /** Starts a compressed chunk. It cannot occur in UTF-8. */
 const COMPRESSED = 0xff;
 
-/** What a key costs etcd and a takeover, expressed in bytes of records. */
+/** What a key costs the database and a takeover, expressed in bytes of records. */
 export const KEY_WEIGHT = 512;
 
-/** The state of the journal. No two writes produce the same head. */
-export interface Head extends Format {
-  /** The id of the etcd cluster in which the term was won. A snapshot carries it into another cluster. */
-  readonly clusterId?: string | undefined;
+/**
+ * The state of the journal. No two writes produce the same head. Its identity is that of the database in
+ * which the term was won, and a snapshot or a replica carries it into another.
+ */
+export interface Head extends Format, DatabaseIdentity {
+  /** Whether the term's daemon has `KvTraits.hasLosslessFailover`. */
+  readonly hasLosslessFailover?: true | undefined;
   /** A random id for the time that one daemon is active. */
   readonly term: string;
   /** Rises with every write. */
@@ -48,21 +52,22 @@ export interface Head extends Format {
   readonly token: number;
   /** The journal's time, see `../journal/records.ts`. */
   readonly atMs: number;
+  /** When the head was written, in Unix milliseconds. */
+  readonly writtenAtMs?: number;
   /** Whether the daemon is still restoring the journal, during which it can stall for longer than usual. */
   readonly isRestoring?: true | undefined;
   /** Set after a loss, until the journal has the request for a recovery. */
   readonly loss?: RecoveryCause | undefined;
   /** Whether the daemon has handed over, so that a standby need not wait. */
   readonly isReleased?: true;
+  /** Without linearizable reads, an earlier head whose write is known to have been acknowledged. */
+  readonly acknowledged?: Progress | undefined;
+  /** When an operator has last repaired the journal, in Unix milliseconds. */
+  readonly repairedAtMs?: number | undefined;
 }
 
-/** Whether `head` cannot descend from `earlier`, so that etcd must have lost acknowledged writes. */
-export function isRolledBack(head: Head | undefined, earlier: Head): boolean {
-  if (!head || head.token < earlier.token) return true;
-  return head.term === earlier.term
-    ? head.sequence < earlier.sequence
-    : head.firstSequence <= earlier.sequence;
-}
+/** The part of a head that shows how far the journal has come. */
+export type Progress = Pick<Head, "term" | "sequence" | "token">;
 
 /** The names of a cluster's keys under one prefix. */
 export class Keys {
@@ -70,7 +75,8 @@ export class Keys {
   readonly active: string;
   readonly floor: string;
 
-  constructor(readonly prefix: string) {
+  /** `description` names the keys in error messages. */
+  constructor(readonly prefix: string, readonly description: string) {
     this.head = `${prefix}head`;
     this.active = `${prefix}active`;
     this.floor = `${prefix}floor`;
@@ -86,13 +92,8 @@ export class Keys {
     return Number(chunkKey.slice(chunkKey.lastIndexOf("/") + 1));
   }
 
-  /** Names the keys in an error message. */
-  get description(): string {
-    return `the etcd keys under "${this.prefix}"`;
-  }
-
   damaged(fault: string): JournalDamagedError {
-    return new JournalDamagedError(`in etcd, under "${this.prefix}",`, fault);
+    return new JournalDamagedError(`in ${this.description}`, fault);
   }
 }
 

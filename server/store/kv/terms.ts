@@ -1,5 +1,5 @@
 /**
- * The etcd operations of a takeover: reading who is active, winning a term, and reading the journal. The
+ * The database operations of a takeover: reading who is active, winning a term, and reading the journal. The
  * decision when to take over is in `election.ts`.
  *
  * @module
@@ -8,10 +8,19 @@ import { Buffer } from "node:buffer";
 import type { RecoveryCause } from "../../../client/protocol/messages.ts";
 import type { ActiveDaemon } from "../election.ts";
 import { decodeLines } from "../journal/codec.ts";
-import { checkFormat, EarlierFormatError, FORMAT } from "../journal/format.ts";
+import { checkFormat, EarlierFormatError, FORMAT, JournalDamagedError } from "../journal/format.ts";
 import { Replay } from "../journal/replay.ts";
 import { tokenFloorAt } from "../token_floor.ts";
-import { type Entry, type EtcdCalls, get, put } from "./calls.ts";
+import {
+  type DatabaseIdentity,
+  type Entry,
+  get,
+  hasIdentityChanged,
+  identityOf,
+  type KvCalls,
+  KvFault,
+  put,
+} from "./calls.ts";
 import {
   decodeChunk,
   decodeValue,
@@ -37,19 +46,18 @@ const OLD_FOLDERS = ["b", "c", "h", "j", "n", "s", "v", "w"];
 export interface StoredHead {
   readonly head: Head;
   readonly bytes: Uint8Array;
-  /** The revision at which it was written. */
+  /** A revision at which it was current, and the database in which it was. */
   readonly revision: number;
+  readonly identity: DatabaseIdentity;
 }
 
-/** The result of one linearizable read. */
+/** The result of one read. */
 export interface ClusterState {
   /** Undefined in a new installation. */
   readonly stored: StoredHead | undefined;
   readonly active: ActiveDaemon | undefined;
   readonly tokenFloor: number;
-  readonly revision: number;
-  /** See `Outcome`. */
-  readonly clusterId: string | undefined;
+  readonly identity: DatabaseIdentity;
 }
 
 /** What a takeover starts from. */
@@ -57,21 +65,22 @@ export interface TakeoverBasis {
   /** A repair may have reconstructed the head, and then passes the damaged bytes. */
   readonly stored: { readonly head: Head; readonly bytes: Uint8Array | undefined } | undefined;
   readonly tokenFloor: number;
-  /** The cluster in which `stored` was read. */
-  readonly clusterId: string | undefined;
+  /** The database in which `stored` was read. */
+  readonly identity: DatabaseIdentity;
+  readonly isRepair?: boolean;
   /** Set if acknowledged writes are missing. `sequence` is the highest that is known to have been written. */
   readonly loss?: { readonly cause: RecoveryCause; readonly sequence: number } | undefined;
 }
 
 /**
- * Reads and takes over the journal under one key prefix. Methods reject with an EtcdFault, a JournalError or
+ * Reads and takes over the journal under one key prefix. Methods reject with a KvFault, a JournalError or
  * an EarlierFormatError.
  */
 export class Terms {
-  readonly #calls: EtcdCalls;
+  readonly #calls: KvCalls;
   readonly #keys: Keys;
 
-  constructor(calls: EtcdCalls, keys: Keys) {
+  constructor(calls: KvCalls, keys: Keys) {
     this.#calls = calls;
     this.#keys = keys;
   }
@@ -80,19 +89,17 @@ export class Terms {
   async read(timeoutMs?: number): Promise<ClusterState> {
     const keys = this.#keys;
     const then = [get(keys.head), get(keys.active), get(keys.floor)];
-    const { found: [head, active, floor], revision, clusterId } = await this.#calls.transact(
-      { when: [], then, otherwise: [] },
-      timeoutMs,
-    );
+    const outcome = await this.#calls.transact({ when: [], then, otherwise: [] }, timeoutMs);
+    const { found: [head, active, floor], revision } = outcome;
+    const identity = identityOf(outcome);
     if (!head && active) throw keys.damaged("its head is missing");
-    const stored = head && { head: this.#decode<Head>(head), bytes: head.value, revision: head.modified };
+    const stored = head && { head: this.#decode<Head>(head), bytes: head.value, revision, identity };
     if (stored) checkFormat(stored.head, keys.description);
     return {
       stored,
       active: active && this.#decode<ActiveDaemon>(active),
       tokenFloor: floor ? this.#decode<{ token: number }>(floor).token : 0,
-      revision,
-      clusterId,
+      identity,
     };
   }
 
@@ -107,11 +114,12 @@ export class Terms {
    * unknown, the next {@link read} shows it.
    */
   async takeOver(
-    { stored, tokenFloor, clusterId, loss }: TakeoverBasis,
+    { stored, tokenFloor, identity, loss, isRepair }: TakeoverBasis,
     active: ActiveDaemon,
     wallMs: number,
   ): Promise<StoredHead | undefined> {
     const keys = this.#keys;
+    await this.#calls.checkSolePrimary?.();
     if (!stored) await this.#checkIsEmpty();
     const { sequence = 0, first = 0, end = 0, snapshotWeight = 0, token = 0, atMs = wallMs } = stored?.head ??
       {};
@@ -119,7 +127,9 @@ export class Terms {
     const firstSequence = loss ? Math.max(sequence, loss.sequence) + LOSS_SEQUENCE_STEP : sequence + 1;
     const head: Head = {
       ...FORMAT,
-      clusterId: clusterId ?? stored?.head.clusterId,
+      clusterId: identity.clusterId ?? stored?.head.clusterId,
+      timeline: identity.timeline,
+      hasLosslessFailover: this.#calls.traits.hasLosslessFailover || undefined,
       term: active.term,
       sequence: firstSequence,
       firstSequence,
@@ -129,17 +139,21 @@ export class Terms {
       snapshotWeight,
       token: floor,
       atMs,
+      writtenAtMs: Math.floor(wallMs),
       isRestoring: true,
+      acknowledged: stored?.head.acknowledged,
+      repairedAtMs: isRepair ? wallMs : stored?.head.repairedAtMs,
     };
     const bytes = encodeValue(head);
     // The last term may have staged chunks of a batch that it never committed.
     const dropStaged = { do: "delete", key: keys.chunk(end), end: keys.chunk(POSITION_MAX) } as const;
     const { succeeded, revision } = await this.#calls.transact({
+      identity,
       when: [{ key: keys.head, value: stored?.bytes }],
       then: [put(keys.head, bytes), put(keys.active, encodeValue(active)), dropStaged],
       otherwise: [],
     });
-    return succeeded ? { head, bytes, revision } : undefined;
+    return succeeded ? { head, bytes, revision, identity } : undefined;
   }
 
   async #checkIsEmpty(): Promise<void> {
@@ -155,14 +169,27 @@ export class Terms {
   }
 
   /**
-   * Replays the journal as of the takeover that wrote `head`. It awaits `pause` before each page.
+   * Replays the journal as of a head. It awaits `pause` before each page. Rejects with a "compacted" fault if
+   * that state no longer exists.
    */
-  async replay({ head: { first, end }, revision }: StoredHead, pause?: () => Promise<void>): Promise<Replay> {
+  async replay(stored: StoredHead, pause?: () => Promise<void>): Promise<Replay> {
+    try {
+      return await this.#replay(stored, pause);
+    } catch (error) {
+      if (!(error instanceof JournalDamagedError) || stored.revision > 0) throw error;
+      // Without revisions, the chunks that a later snapshot has deleted look like damage.
+      const latest = await this.read();
+      throw latest.stored?.head.first === stored.head.first ? error : overtaken();
+    }
+  }
+
+  async #replay(stored: StoredHead, pause?: () => Promise<void>): Promise<Replay> {
     const keys = this.#keys;
+    const { first, end } = stored.head;
     const replay = new Replay();
     let next = first;
     let rest: Uint8Array = new Uint8Array();
-    for await (const page of this.pages(first, end, revision)) {
+    for await (const page of this.pages(first, end, stored)) {
       await pause?.();
       const chunks = [rest];
       for (const { key, value } of page) {
@@ -182,11 +209,20 @@ export class Terms {
     return replay;
   }
 
-  /** Yields the chunks in a range of positions. Revision 0 is the latest. */
-  async *pages(first: number, end: number, revision: number): AsyncGenerator<readonly Entry[]> {
+  /** Yields the chunks in a range of positions, by default from the latest state. */
+  async *pages(
+    first: number,
+    end: number,
+    source?: Pick<StoredHead, "revision" | "identity">,
+  ): AsyncGenerator<readonly Entry[]> {
     const keys = this.#keys;
-    const list = async (from: number, to: number, limit: number) =>
-      (await this.#calls.list({ key: keys.chunk(from), end: keys.chunk(to), revision, limit })).entries;
+    const revision = source?.revision ?? 0;
+    const list = async (from: number, to: number, limit: number) => {
+      const page = await this.#calls.list({ key: keys.chunk(from), end: keys.chunk(to), revision, limit });
+      // Another timeline can have other chunks, with valid checksums, at the same positions.
+      if (source && hasIdentityChanged(source.identity, page)) throw overtaken();
+      return page.entries;
+    };
     const readPage = async (position: number) => {
       const pageEnd = Math.min(position + PAGE_WEIGHT, end);
       const page = await list(position, pageEnd, PAGE_WEIGHT / KEY_WEIGHT);
@@ -198,11 +234,18 @@ export class Terms {
     let reading = first < end ? readPage(first) : undefined;
     while (reading) {
       const { page, next } = await reading;
-      // etcd prepares the next page while the caller replays this one, which shortens a large takeover.
+      // The database prepares the next page while the caller replays this one, which shortens a takeover.
       reading = next < end ? readPage(next) : undefined;
       // If the caller stops early, nothing awaits that page.
       reading?.catch(() => {});
       yield page;
     }
   }
+}
+
+function overtaken(): KvFault {
+  return new KvFault("the journal has changed while it was being read", {
+    ambiguous: false,
+    reason: "compacted",
+  });
 }

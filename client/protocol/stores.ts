@@ -1,0 +1,14 @@
+/**
+ * The values in protocol messages that depend on the kinds of store.
+ *
+ * @module
+ */
+
+/** What enforces mutual exclusion: the local kernel, an NFSv4 server, an etcd quorum, or PostgreSQL. */
+export const GUARANTEES = ["local", "nfs", "quorum", "postgres"] as const;
+
+/**
+ * Why acknowledged state may be missing. "quorum" means that etcd was forced to go on without one, and
+ * "failover" that a replica of the database was promoted.
+ */
+export const RECOVERY_CAUSES = ["power", "repair", "restore", "rollback", "quorum", "failover"] as const;

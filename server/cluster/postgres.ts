@@ -1,0 +1,96 @@
+/**
+ * PostgreSQL as the database of a cluster.
+ *
+ * @module
+ */
+import { type Config, peerAddressNear, peerAddressOf } from "../config/config.ts";
+import { checkPostgres } from "../observe/checks/postgres.ts";
+import { assert } from "../runtime/assert.ts";
+import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
+import { TlsFilesError } from "../runtime/system_error.ts";
+import type { ServiceContext } from "../service.ts";
+import { type FaultReason, get, KvFault, orFault } from "../store/kv/calls.ts";
+import { PostgresCalls, type PostgresOptions } from "../store/postgres/postgres_calls.ts";
+import { POSTGRES_KEYS } from "../store/postgres/traits.ts";
+import { CredentialFiles } from "./credential_files.ts";
+import { type Database, joinThrough } from "./join.ts";
+import type { ClusterNode } from "./node.ts";
+
+/** A daemon that meets these at its start has wrong options. Any other failure may be a failover. */
+const PERMANENT: readonly FaultReason[] = ["denied", "untrusted", "unsupported"];
+
+export const POSTGRES_DATABASE: Database = {
+  name: "PostgreSQL",
+  join,
+  async examine(config) {
+    using calls = new PostgresCalls(postgresOptions(config));
+    return await checkPostgres(calls);
+  },
+  async withJournal(config, work, { mayCreate } = { mayCreate: false }) {
+    using calls = new PostgresCalls(postgresOptions(config));
+    await calls.connect();
+    const { name, isInstalled } = await calls.readInstallation();
+    if (!isInstalled && !mayCreate) {
+      const message = `PostgreSQL at ${name}: no server has used this database and schema. Check --postgres.`;
+      throw new KvFault(message, { ambiguous: false, reason: "unsupported" });
+    }
+    return await work(calls, POSTGRES_KEYS);
+  },
+};
+
+async function join(context: ServiceContext): Promise<ClusterNode> {
+  const { config, log } = context;
+  let ownAddress: string | undefined;
+  const options = postgresOptions(config, log);
+  using failing = new DisposableStack();
+  const calls = failing.use(
+    new PostgresCalls({ ...options, onConnect: (address) => ownAddress ??= address }),
+  );
+  using throttle = new Throttle();
+  // Without a peer address, the daemon cannot join until a server has accepted its connection.
+  do await checkAccess(calls, throttledLog(log, throttle)); while (!config.peerAddress && !ownAddress);
+  const peer = config.peerAddress ? peerAddressOf(config) : peerAddressNear(config, ownAddress!);
+  failing.move();
+  return await joinThrough(context, {
+    calls,
+    keys: POSTGRES_KEYS,
+    peer,
+    isEncrypted: options.sslMode === "require" || options.sslMode === "verify-full",
+    readDatabase: async () => ({ postgres: await orFault(() => calls.readState()) }),
+  });
+}
+
+/** Rejects if the options are wrong. The election retries after other failures, which are only logged. */
+async function checkAccess(calls: PostgresCalls, log: Log): Promise<void> {
+  const result = await orFault(async () => {
+    await calls.connect();
+    return await calls.transact({ when: [], then: [get(POSTGRES_KEYS.head)], otherwise: [] });
+  });
+  if (!(result instanceof KvFault)) return;
+  if (PERMANENT.includes(result.reason)) throw result;
+  const advice = result.reason === "failed" ? calls.traits.unreachableAdvice : undefined;
+  log.warn("store.call_failed", { error: result.message, advice });
+}
+
+/** Throws a {@link TlsFilesError} or an OS error if a credential file cannot be used. */
+export function postgresOptions(config: Config, log?: Log): PostgresOptions {
+  const { postgresSettings: settings, postgresPasswordFile, postgresLosslessFailover, force, limits } =
+    config;
+  assert(settings, "the store is PostgreSQL");
+  const files = new CredentialFiles("PostgreSQL", log);
+  const readCa = () => {
+    const { caFile } = settings;
+    const pem = files.read(caFile ?? null);
+    // Deno silently treats text without a certificate as an empty CA list.
+    if (pem === undefined || pem.includes("-----BEGIN CERTIFICATE-----")) return pem;
+    throw new TlsFilesError([caFile!], new Error("sslrootcert contains no PEM certificate."));
+  };
+  return {
+    ...settings,
+    password: files.reloadable(() => files.read(postgresPasswordFile) ?? settings.password),
+    ca: files.reloadable(readCa),
+    hasLosslessFailover: postgresLosslessFailover,
+    force,
+    callMs: limits.storeCallMs,
+  };
+}

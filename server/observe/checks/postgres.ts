@@ -1,0 +1,55 @@
+/**
+ * The checks of `doctor` for PostgreSQL: the assessment that `status` shows, and a test write.
+ *
+ * @module
+ */
+import { KvFault, orFault } from "../../store/kv/calls.ts";
+import type { PostgresCalls, PostgresState } from "../../store/postgres/postgres_calls.ts";
+import { type PostgresWarning, postgresWarnings } from "../postgres_health.ts";
+import { type Finding, findings } from "./finding.ts";
+import { checkWrites } from "./kv.ts";
+
+/** Creates no table, because it would belong to whichever role the operator uses. */
+export async function checkPostgres(
+  calls: PostgresCalls,
+): Promise<{ findings: Finding[]; isEmpty?: boolean }> {
+  const connection = findings("connection");
+  const installation = await orFault(async () => {
+    await calls.connect();
+    await calls.checkSolePrimary();
+    return await calls.readInstallation();
+  });
+  if (installation instanceof KvFault) return { findings: [connection.fail(installation.message)] };
+  const connected = connection.ok(`${installation.name} accepts writes, and no other server in the URL does`);
+  const table = findings("table");
+  if (!installation.isInstalled) {
+    const missing = installation.mayCreate
+      ? table.ok('"distrilock" does not exist yet; the server will create it')
+      : table.fail('the role cannot create the table "distrilock"', "grant it CREATE on its schema");
+    return { findings: [connected, missing], isEmpty: true };
+  }
+  const state = await orFault(() => calls.readState());
+  if (state instanceof KvFault) return { findings: [connected, table.fail(state.message)] };
+  const size = table.ok(`${Math.ceil(state.tableBytes / 2 ** 20)} MB, on PostgreSQL ${state.version}`);
+  const trial = await checkWrites(calls, "doctor", {
+    slow: "check the latency of the disk and of the replica",
+  });
+  return { findings: [connected, size, ...checkState(state), trial] };
+}
+
+function checkState(state: PostgresState): Finding[] {
+  const warnings = postgresWarnings(state);
+  const report = (check: PostgresWarning["check"], otherwise: string) => {
+    const warning = warnings.find((warning) => warning.check === check);
+    return warning ? findings(check).warn(warning.text, warning.advice) : findings(check).ok(otherwise);
+  };
+  const replication = state.isSynchronous ? "replication is synchronous" : "there is no synchronous replica";
+  const failover = state.hasLosslessFailover
+    ? `${replication}, and a failover keeps all locks`
+    : `${replication}; without --postgres-lossless-failover, a failover ends all locks`;
+  return [
+    report("durability", "fsync is on"),
+    report("failover", failover),
+    report("vacuum", "no old transaction keeps dead rows"),
+  ];
+}

@@ -1,0 +1,239 @@
+/**
+ * The journal's calls on one PostgreSQL table, over one connection. See `docs/internals/design/postgres.md`.
+ *
+ * @module
+ */
+import { assert } from "../../runtime/assert.ts";
+import {
+  type DatabaseIdentity,
+  type KvCalls,
+  KvFault,
+  type KvTraits,
+  type Operation,
+  type Outcome,
+  type Page,
+  type PageQuery,
+  type Transaction,
+} from "../kv/calls.ts";
+import { sqlStateOf } from "./connection.ts";
+import { type Link, Primary, type PrimaryOptions } from "./primary.ts";
+import { hostText } from "./socket.ts";
+import * as sql from "./statements.ts";
+import { POSTGRES } from "./traits.ts";
+
+const LOCK_NOT_AVAILABLE = "55P03";
+/** The SQLSTATEs of a missing table, and of a missing function. */
+const NOT_INSTALLED = ["42P01", "42883"];
+/** The SQLSTATEs with which a daemon can lose the race to create them. */
+const CREATED_CONCURRENTLY = ["23505", "42P07", "42710", "42723", "XX000"];
+
+export interface PostgresOptions extends PrimaryOptions {
+  /** The default timeout of a call. */
+  readonly callMs: number;
+}
+
+/** What a health check finds. */
+export interface PostgresState {
+  /** The primary's address. */
+  readonly name: string;
+  readonly version: string;
+  readonly timeline: number | undefined;
+  /** Whether `synchronous_standby_names` is set. */
+  readonly isSynchronous: boolean;
+  readonly hasLosslessFailover: boolean;
+  readonly hasFsync: boolean;
+  readonly tableBytes: number;
+  /** An estimate of the table's row versions that are no longer current, but have not been removed. */
+  readonly deadRows: number;
+  readonly oldestSession: sql.StateRow["oldest"];
+}
+
+/** Whether the table exists on the primary called `name`, and whether the role could create it. */
+export interface Installation {
+  readonly name: string;
+  readonly isInstalled: boolean;
+  readonly mayCreate: boolean;
+}
+
+/** Implements {@link KvCalls} against a real server. It creates the table when a call finds it missing. */
+export class PostgresCalls implements KvCalls, Disposable {
+  readonly traits: KvTraits;
+  readonly #options: PostgresOptions;
+  readonly #primary: Primary;
+  /** Resolves when the last call no longer needs the connection. */
+  #queue: Promise<unknown> = Promise.resolve();
+
+  constructor(options: PostgresOptions) {
+    this.traits = { ...POSTGRES, hasLosslessFailover: options.hasLosslessFailover };
+    this.#options = options;
+    this.#primary = new Primary(options);
+  }
+
+  /** Supports the journal's transactions: at most one comparison and one delete, and only gets otherwise. */
+  transact(transaction: Transaction, timeoutMs = this.#options.callMs): Promise<Outcome> {
+    const { statement, values } = encode(transaction);
+    return this.#call(timeoutMs, async (link) => {
+      // The server gives up first, so that a blocked call can look for the cause.
+      const lockTimeoutMs = Math.ceil(timeoutMs / 2);
+      const [row] = await query<sql.TransactRow>(link, statement, [lockTimeoutMs, ...values]);
+      const { succeeded, results } = row!;
+      const found = (succeeded ? transaction.then : transaction.otherwise).map(({ key }, index) => {
+        const value = results[index];
+        return value ? { key, value } : undefined;
+      });
+      return { succeeded, found, revision: 0, ...identityIn(row!) };
+    });
+  }
+
+  list({ key, end, limit }: PageQuery): Promise<Page> {
+    return this.#call(this.#options.callMs, async (link) => {
+      const rows = await query<sql.ListRow>(link, sql.LIST, [key, end, limit]);
+      const entries = rows.flatMap(({ key, value }) => key === null ? [] : [{ key, value }]);
+      return { entries, revision: 0, ...identityIn(rows[0]!) };
+    });
+  }
+
+  /** Rejects with a KvFault. */
+  readState(): Promise<PostgresState> {
+    return this.#call(this.#options.callMs, async (link) => {
+      const row = (await query<sql.StateRow>(link, sql.READ_STATE, [this.#options.callMs]))[0]!;
+      return {
+        name: hostText(link.connection.server),
+        version: row.version,
+        timeline: identityIn(row).timeline,
+        isSynchronous: row.is_synchronous,
+        hasLosslessFailover: this.#options.hasLosslessFailover,
+        hasFsync: row.has_fsync,
+        tableBytes: Number(row.table_bytes),
+        deadRows: Number(row.dead_rows),
+        oldestSession: row.oldest,
+      };
+    });
+  }
+
+  /** Connects ahead of a call, whose timeout may be too short for a slow login. Rejects with a KvFault. */
+  async connect(): Promise<void> {
+    await this.#primary.connect();
+  }
+
+  /** Unlike the other calls, creates nothing. Rejects with a KvFault. */
+  readInstallation(): Promise<Installation> {
+    return this.#call(this.#options.callMs, async ({ connection }) => {
+      const [row] = await connection.query<sql.InstallationRow>(sql.DESCRIBE_INSTALLATION);
+      return {
+        name: hostText(connection.server),
+        isInstalled: row!.is_installed,
+        mayCreate: row!.may_create,
+      };
+    });
+  }
+
+  checkSolePrimary(): Promise<void> {
+    return this.#primary.checkIsSole();
+  }
+
+  disconnect(): void {
+    this.#primary.disconnect();
+  }
+
+  close(): void {
+    this.#primary.close();
+  }
+
+  [Symbol.dispose](): void {
+    this.close();
+  }
+
+  /** Runs `work` after all earlier calls. The timeout includes the wait for them, and for a connection. */
+  #call<T>(timeoutMs: number, work: (link: Link) => Promise<T>): Promise<T> {
+    const { promise, resolve, reject } = Promise.withResolvers<T>();
+    let link: Link | undefined;
+    let hasTimedOut = false;
+    const timer = setTimeout(() => {
+      hasTimedOut = true;
+      const text = `no response within ${Math.round(timeoutMs)} ms`;
+      // The server may be gone, or deposed. Closing the connection fails the statement.
+      if (link) return link.connection.close(text);
+      const hosts = this.#options.hosts.map(hostText).join(", ");
+      reject(new KvFault(`PostgreSQL at ${hosts}: ${text}`, { ambiguous: false, reason: "failed" }));
+    }, timeoutMs);
+    const run = async () => {
+      if (hasTimedOut) return;
+      const connected = await this.#primary.connect();
+      if (hasTimedOut) return;
+      link = connected;
+      resolve(await work(link));
+    };
+    const fail = (error: unknown) => {
+      // The server may have been demoted or deposed. It then refuses writes, or keeps them waiting for a
+      // replica, but leaves the connection open, although its address may lead to the new primary by now.
+      link?.connection.close();
+      reject(error);
+    };
+    this.#queue = this.#queue.then(run).catch(fail).finally(() => clearTimeout(timer));
+    return promise;
+  }
+}
+
+/** Runs a statement that calls the function, whose first parameter says whether it can read the timeline. */
+async function query<Row>(link: Link, statement: string, values: readonly unknown[]): Promise<Row[]> {
+  const run = () => link.connection.query<Row>(statement, [link.hasTimeline, ...values]);
+  try {
+    return await run();
+  } catch (error) {
+    const state = sqlStateOf(error) ?? "";
+    if (state === LOCK_NOT_AVAILABLE) throw await unblock(link, error);
+    if (!NOT_INSTALLED.includes(state)) throw error;
+  }
+  await link.connection.query(sql.CREATE).catch((error) => {
+    if (!CREATED_CONCURRENTLY.includes(sqlStateOf(error) ?? "")) throw error;
+  });
+  return await run();
+}
+
+/** Ends the sessions that block a call for no good reason, and returns the call's fault. */
+async function unblock({ connection }: Link, cause: unknown): Promise<KvFault> {
+  const blockers = await connection.query<sql.BlockerRow>(sql.END_STALLED_WRITERS);
+  if (blockers.some(({ wait_event }) => wait_event === "SyncRep")) {
+    return connection.fault("an earlier commit is waiting for the synchronous replica", "unreplicated", {
+      cause,
+    });
+  }
+  const sessions = blockers.map(({ pid, is_terminated }) =>
+    ` (process ${pid}${is_terminated ? ", now terminated" : ""})`
+  );
+  return connection.fault(`another session has locked the table "distrilock"${sessions.join("")}`, "failed", {
+    cause,
+  });
+}
+
+function identityIn({ cluster_id, timeline }: Partial<sql.IdentityRow>): DatabaseIdentity {
+  return { clusterId: cluster_id, timeline: timeline ? Number(timeline) : undefined };
+}
+
+/** Returns the statement for a transaction, and the function's arguments after the lock timeout. */
+function encode({ identity, when, then, otherwise }: Transaction): { statement: string; values: unknown[] } {
+  const [comparison] = when;
+  const puts = then.filter((operation) => operation.do === "put");
+  const deletes = then.filter((operation) => operation.do === "delete");
+  assert(when.length <= 1 && deletes.length <= 1, "a transaction has at most one comparison and one delete");
+  assert(otherwise.every((operation) => operation.do === "get"), "a failed transaction only reads");
+  assert(!comparison || puts.some(({ key }) => key === comparison.key), "the compared key is replaced");
+  const [range] = deletes;
+  const keysToGet = (operations: readonly Operation[]) =>
+    operations.map((operation) => operation.do === "get" ? operation.key : null);
+  const values = [
+    identity?.clusterId,
+    identity?.timeline,
+    comparison?.key,
+    comparison?.value,
+    keysToGet(then),
+    keysToGet(otherwise),
+    range?.key,
+    // Text cannot contain a zero byte, so this is the next key.
+    range && (range.end ?? `${range.key}\x01`),
+    puts.map(({ key }) => key),
+    ...puts.map(({ value }) => value),
+  ];
+  return { statement: sql.transactStatement(puts.length), values };
+}

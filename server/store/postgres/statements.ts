@@ -1,0 +1,202 @@
+/**
+ * All SQL of the store. Each statement is a transaction of its own and leaves no session state, so a frozen
+ * daemon holds no row lock, and a pooler may send each statement to another backend.
+ *
+ * Source: PostgreSQL manual, "Transaction Isolation" and "Synchronous Replication".
+ *
+ * @module
+ */
+
+/**
+ * Creates the table, and the function that implements `KvCalls.transact`. A function can change settings
+ * before it waits for a lock, and can read the head again after it has lost a race, which a plain statement
+ * cannot. Daemons of two releases may share a database, so a changed function needs a new name.
+ */
+export const CREATE = `
+set local lock_timeout = 1000;
+set local client_min_messages = error;
+
+do $$ begin
+  -- "if not exists" would look only in the first schema, and hide a table in a later one behind an empty one.
+  if to_regclass('distrilock') is null then
+    -- Truncation by VACUUM takes an exclusive lock, which would stall the commits.
+    create table distrilock (key text collate "C" primary key, value bytea not null)
+      with (vacuum_truncate = off);
+  end if;
+end $$;
+
+create or replace function distrilock_transact_v1(
+  has_timeline boolean,
+  lock_timeout_ms integer default 0,
+  expected_cluster_id text default null,
+  expected_timeline bigint default null,
+  compared_key text default null,
+  compared_value bytea default null,
+  then_keys text[] default '{}',
+  otherwise_keys text[] default '{}',
+  delete_start text default null,
+  delete_end text default null,
+  put_keys text[] default '{}',
+  put_values bytea[] default '{}',
+  out cluster_id text,
+  out timeline bigint,
+  out succeeded boolean,
+  out results bytea[]
+) language plpgsql as $$
+begin
+  if pg_is_in_recovery() then
+    raise read_only_sql_transaction using message = 'the server is a read-only replica';
+  end if;
+
+  -- An abandoned call must not keep its backend for as long as the head is locked.
+  perform set_config('lock_timeout', lock_timeout_ms::text, true),
+    -- A cancelled wait for the synchronous replica succeeds. Only a warning shows that it was cancelled.
+    set_config('client_min_messages', 'warning', true),
+    -- A plan that was cached for the empty table would go on scanning all of it.
+    set_config('enable_seqscan', 'off', true);
+  -- With a lower level, a crash or a failover would lose acknowledged commits.
+  if current_setting('synchronous_commit') <> 'remote_apply' then
+    perform set_config('synchronous_commit', 'on', true);
+  end if;
+
+  -- The OIDs change when a dump is restored, or the database is copied, within the same cluster.
+  select concat_ws('/', system_identifier, pg_database.oid, 'distrilock'::regclass::oid) into cluster_id
+    from pg_control_system(), pg_database where datname = current_database();
+  -- pg_control_checkpoint() would show the previous timeline for some time after a promotion.
+  if has_timeline then
+    timeline := ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint;
+  end if;
+
+  succeeded := expected_cluster_id is null or
+    (cluster_id = expected_cluster_id and timeline is not distinct from expected_timeline);
+  if succeeded and compared_key is not null then
+    if compared_value is null then
+      -- A missing row cannot be locked, so it is inserted. One of the puts below sets its value.
+      insert into distrilock values (compared_key, '') on conflict do nothing;
+    else
+      perform from distrilock where key = compared_key and value = compared_value for update;
+    end if;
+    succeeded := found;
+  end if;
+
+  if succeeded then
+    for i in 1 .. cardinality(put_keys) loop
+      insert into distrilock values (put_keys[i], put_values[i])
+        on conflict (key) do update set value = excluded.value;
+    end loop;
+    if delete_start is not null then
+      delete from distrilock where key >= delete_start and key < delete_end;
+    end if;
+  end if;
+
+  results := array(
+    select (select value from distrilock where key = wanted.key)
+    from unnest(case when succeeded then then_keys else otherwise_keys end) with ordinality wanted (key, place)
+    order by place
+  );
+end $$`;
+
+/** The columns that identify the database. A `bigint` arrives as a string. */
+export interface IdentityRow {
+  readonly cluster_id: string;
+  readonly timeline: string | null;
+}
+
+export interface TransactRow extends IdentityRow {
+  readonly succeeded: boolean;
+  readonly results: readonly (Uint8Array | null)[];
+}
+
+/** Each value that is put has a parameter of its own, because the driver would send an array as hex text. */
+export function transactStatement(putCount: number): string {
+  const values = Array.from({ length: putCount }, (_, index) => `$${12 + index}::bytea`);
+  return "select * from distrilock_transact_v1($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, " +
+    `array[${values.join(", ")}]::bytea[])`;
+}
+
+/** An empty range yields one row without a key. */
+export interface ListRow extends IdentityRow {
+  readonly key: string | null;
+  readonly value: Uint8Array;
+}
+
+export const LIST = `
+select cluster_id, timeline, key, value
+from distrilock_transact_v1($1)
+  left join (select * from distrilock where key >= $2 and key < $3 order by key limit $4) page on true
+order by key`;
+
+export interface ServerRow {
+  readonly is_read_only: boolean;
+  readonly has_fsync: boolean;
+  readonly version_number: number;
+  /** The same for two addresses that lead to one server, such as two poolers. */
+  readonly started: string;
+}
+
+export const DESCRIBE_SERVER = `
+select pg_is_in_recovery() or current_setting('transaction_read_only')::boolean as is_read_only,
+  current_setting('fsync')::boolean as has_fsync,
+  current_setting('server_version_num')::integer as version_number,
+  extract(epoch from pg_postmaster_start_time())::text as started`;
+
+/** Fails on a service that does not show its timeline. */
+export const PROBE_TIMELINE = "select pg_walfile_name(pg_current_wal_lsn())";
+
+export interface BlockerRow {
+  readonly pid: number;
+  readonly wait_event: string | null;
+  readonly is_terminated: boolean | null;
+}
+
+/**
+ * Lists what the sessions that have locked the table for writing are waiting for, and terminates those of
+ * this role that are waiting for their client. If a partition separates a statement from the Sync message
+ * that commits it, the backend keeps the head locked until TCP gives up, hours later.
+ */
+export const END_STALLED_WRITERS = `
+select pid, wait_event,
+  case when usename = current_user and wait_event in ('ClientRead', 'ClientWrite')
+    and xact_start < clock_timestamp() - interval '500 ms' then pg_terminate_backend(pid) end as is_terminated
+from pg_stat_activity
+where datname = current_database() and pid in (
+  select pid from pg_locks where relation = 'distrilock'::regclass and granted and mode <> 'AccessShareLock'
+)`;
+
+export interface StateRow {
+  readonly version: string;
+  readonly timeline: string | null;
+  readonly is_synchronous: boolean;
+  readonly has_fsync: boolean;
+  readonly table_bytes: string;
+  readonly dead_rows: string;
+  /** The session that keeps the most row versions from being removed. Its age counts transactions. */
+  readonly oldest: { readonly pid: number; readonly application: string; readonly age: number } | null;
+}
+
+/** Any role can see these columns of the other roles' sessions. */
+export const READ_STATE = `
+select split_part(current_setting('server_version'), ' ', 1) as version,
+  timeline,
+  current_setting('synchronous_standby_names') <> '' as is_synchronous,
+  current_setting('fsync')::boolean as has_fsync,
+  pg_total_relation_size('distrilock') as table_bytes,
+  pg_stat_get_dead_tuples('distrilock'::regclass) as dead_rows,
+  (
+    select to_json(session) from (
+      select pid, application_name as application, backend_xid is not null as is_writing,
+        greatest(age(backend_xid), case when datname <> current_database() then 0 else age(backend_xmin) end, 0) as age
+      from pg_stat_activity where pid <> pg_backend_pid()
+      order by age desc, is_writing desc limit 1
+    ) session
+  ) as oldest
+from distrilock_transact_v1($1, $2)`;
+
+export interface InstallationRow {
+  readonly is_installed: boolean;
+  readonly may_create: boolean;
+}
+
+export const DESCRIBE_INSTALLATION = `
+select to_regclass('distrilock') is not null and to_regproc('distrilock_transact_v1') is not null as is_installed,
+  coalesce(has_schema_privilege(current_schema(), 'create'), false) as may_create`;

@@ -1,0 +1,245 @@
+// The traps of docs/internals/design/postgres.md, on real servers.
+import { deepEqual, equal, notEqual, ok, rejects } from "node:assert/strict";
+import { Buffer } from "node:buffer";
+import { once } from "node:events";
+import { type AddressInfo, connect, createServer, type Socket } from "node:net";
+import postgres from "postgres";
+import { get, identityOf, type KvCalls, orFault, put } from "../../../../server/store/kv/calls.ts";
+import { postgresWarnings } from "../../../../server/observe/postgres_health.ts";
+import { eventually } from "../../../support/eventually.ts";
+import { openCalls } from "../../../support/postgres/daemons.ts";
+import { PostgresPair } from "../../../support/postgres/pair.ts";
+import { PGBOUNCER, startPgBouncer } from "../../../support/postgres/pgbouncer.ts";
+import {
+  DATABASE,
+  NO_POSTGRES,
+  PostgresServer,
+  ROLE,
+  runSql,
+  urlOf,
+} from "../../../support/postgres/server.ts";
+
+const ignore = NO_POSTGRES !== undefined || PGBOUNCER === undefined;
+const WAITING = "from pg_stat_activity where wait_event = 'SyncRep'";
+
+const read = (calls: KvCalls, key = "head") => calls.transact({ when: [], then: [get(key)], otherwise: [] });
+
+/** Replaces the head, which is missing if `before` is undefined. */
+function swap(calls: KvCalls, before: string | undefined, after: string, timeoutMs?: number) {
+  const when = [{ key: "head", value: before === undefined ? undefined : Buffer.from(before) }];
+  return calls.transact(
+    { when, then: [put("head", Buffer.from(after))], otherwise: [get("head")] },
+    timeoutMs,
+  );
+}
+
+async function headOf(calls: KvCalls): Promise<string> {
+  return `${(await read(calls)).found[0]?.value}`;
+}
+
+Deno.test(
+  "of several daemons that race on a new database, one wins, and the others see its head",
+  { ignore },
+  async () => {
+    await using server = await PostgresServer.create();
+    using all = new DisposableStack();
+    const clients = [..."abcdef"].map(() => all.use(openCalls(server.url)));
+    await Promise.all(clients.map((calls) => calls.connect()));
+    let head: string | undefined;
+    for (let round = 0; round < 20; round++) {
+      const outcomes = await Promise.all(
+        clients.map((calls, index) => swap(calls, head, `${round}.${index}`, 5_000)),
+      );
+      equal(outcomes.filter(({ succeeded }) => succeeded).length, 1);
+      head = `${round}.${outcomes.findIndex(({ succeeded }) => succeeded)}`;
+      for (const { succeeded, found } of outcomes) if (!succeeded) equal(`${found[0]?.value}`, head);
+    }
+  },
+);
+
+Deno.test("[smoke:postgres] a commit that its synchronous replica has not confirmed never succeeds", {
+  ignore,
+}, async (test) => {
+  await using server = await PostgresServer.create();
+  await using pooler = await startPgBouncer(server);
+  // Each of these would hide the warning, or skip the wait.
+  await server.query(`alter role ${ROLE} set client_min_messages = error`);
+  await server.query(`alter role ${ROLE} set synchronous_commit = off`);
+  using reader = openCalls(server.url);
+  await swap(reader, undefined, "first");
+  await server.configure({ synchronous_standby_names: "missing" });
+  const interruptions = {
+    cancellation: () => server.query(`select pg_cancel_backend(pid) ${WAITING}`),
+    termination: () => server.query(`select pg_terminate_backend(pid) ${WAITING}`),
+    shutdown: () => server.stop().then(() => server.start()),
+  };
+  for (const [route, url] of Object.entries({ directly: server.url, "through PgBouncer": pooler.url })) {
+    for (const [name, interrupt] of Object.entries(interruptions)) {
+      await test.step(`${name}, ${route}`, async () => {
+        using calls = openCalls(url);
+        const next = `${name} ${route}`;
+        const failed = rejects(swap(calls, await headOf(reader), next, 20_000), { ambiguous: true });
+        await eventually(
+          "the commit waits",
+          async () => (await server.query(`select ${WAITING}`)).length > 0,
+        );
+        await interrupt();
+        await failed;
+        equal(await headOf(reader), next, "the commit is visible nevertheless");
+      });
+    }
+  }
+
+  await test.step("calls that time out leave one backend, and name the cause", async () => {
+    using calls = openCalls(server.url);
+    const head = await headOf(calls);
+    await rejects(swap(calls, head, "stalled", 300), /no response within 300 ms/);
+    for (let count = 0; count < 3; count++) {
+      await rejects(swap(calls, head, "stalled", 1_200), { reason: "unreplicated" });
+    }
+    equal(
+      (await server.query(
+        `select from pg_stat_activity where wait_event in ('SyncRep', 'transactionid', 'tuple')`,
+      )).length,
+      1,
+    );
+  });
+});
+
+Deno.test("a write is refused on another timeline, or in another table", { ignore }, async () => {
+  await using pair = await PostgresPair.create({ isSynchronous: true });
+  using calls = openCalls(pair.url);
+  const identity = identityOf(await swap(calls, undefined, "first"));
+  const write = (expected: typeof identity) =>
+    calls.transact({ identity: expected, when: [], then: [put("other", Buffer.from("x"))], otherwise: [] });
+  await pair.primary.crash();
+  await pair.promote();
+  const refused = await write(identity);
+  deepEqual([refused.succeeded, identityOf(refused)], [false, { ...identity, timeline: 2 }]);
+  deepEqual(identityOf(await calls.list({ key: "x", end: "y", limit: 1 })), identityOf(refused));
+  equal((await read(calls, "other")).found[0], undefined);
+  ok((await write(identityOf(refused))).succeeded);
+
+  await runSql(pair.primary.url, "drop table distrilock");
+  const recreated = await write(identityOf(refused));
+  equal(recreated.succeeded, false);
+  notEqual(recreated.clusterId, identity.clusterId);
+});
+
+Deno.test(
+  "two writable servers prevent a takeover, and two poolers of one server do not",
+  { ignore },
+  async () => {
+    await using pair = await PostgresPair.create({ isSynchronous: false });
+    await using pooler = await startPgBouncer(pair.primary);
+    using pooled = openCalls(urlOf([pooler, ...pair.servers]));
+    await pooled.checkSolePrimary();
+    await pair.promote();
+    await rejects(pooled.checkSolePrimary(), { reason: "two-primaries", message: /accepts writes too/ });
+  },
+);
+
+Deno.test(
+  "a session that keeps the head locked is terminated if it has the same role",
+  { ignore },
+  async () => {
+    await using server = await PostgresServer.create();
+    using calls = openCalls(server.url);
+    await swap(calls, undefined, "first");
+    const administrator = {
+      host: server.directory,
+      port: server.port,
+      username: "postgres",
+      database: DATABASE,
+    };
+    for (
+      const [sql, isOwn] of [[postgres({ ...administrator, max: 1 }), false], [
+        postgres(server.url, { max: 1 }),
+        true,
+      ]] as const
+    ) {
+      await sql.unsafe("begin; update distrilock set value = 'abandoned'");
+      await rejects(swap(calls, "first", "second"), /another session has locked the table/);
+      const second = await orFault(() => swap(calls, "first", "second"));
+      equal("succeeded" in second && second.succeeded, isOwn);
+      await sql.end({ timeout: 0 });
+    }
+  },
+);
+
+Deno.test(
+  "the health check names an old transaction that keeps the head's versions",
+  { ignore },
+  async () => {
+    await using server = await PostgresServer.create({ synchronous_commit: "off" });
+    using calls = openCalls(server.url);
+    await swap(calls, undefined, "first");
+    const dump = postgres({
+      host: server.directory,
+      port: server.port,
+      username: "postgres",
+      database: DATABASE,
+      max: 1,
+      connection: { application_name: "pg_dump" },
+    });
+    await dump.unsafe("begin isolation level repeatable read; select 1");
+    deepEqual(postgresWarnings(await calls.readState()), []);
+    // Short chains of versions are quicker to make than one long one.
+    await server.query(`do $$ begin for i in 1 .. 21000 loop
+    insert into distrilock values (i::text, ''); delete from distrilock where key = i::text; commit; end loop; end $$`);
+    const [warning] = await eventually("the statistics are current", async () => {
+      const warnings = postgresWarnings(await calls.readState());
+      return warnings.length > 0 && warnings;
+    });
+    ok(/An old transaction in PostgreSQL \(process \d+, pg_dump\)/.test(warning!.text), warning!.text);
+    await dump.end({ timeout: 0 });
+    await eventually("the warning ends", async () => postgresWarnings(await calls.readState()).length === 0);
+  },
+);
+
+Deno.test("a client leaves a deposed primary once its address leads to the new one", { ignore }, async () => {
+  await using pair = await PostgresPair.create({ isSynchronous: true });
+  // Like a DNS name, it moves without closing any connection.
+  const sockets = new Set<Socket>();
+  const address = createServer((near) => {
+    const far = connect(pair.primary.port, pair.primary.host);
+    for (const socket of [near, far]) sockets.add(socket.on("error", () => {}));
+    near.pipe(far).pipe(near);
+  });
+  await once(address.listen(0, "127.0.0.1"), "listening");
+  using calls = openCalls(urlOf([{ host: "127.0.0.1", port: (address.address() as AddressInfo).port }]));
+  await swap(calls, undefined, "first");
+  await pair.stopReplication();
+  await rejects(swap(calls, "first", "second", 300));
+  await calls.connect();
+  await pair.promote();
+  await rejects(swap(calls, "first", "second"), { reason: "unreplicated" });
+  equal((await swap(calls, "first", "second")).timeline, 2);
+  for (const socket of sockets) socket.destroy();
+  await once(address.close(), "close");
+});
+
+Deno.test("a table in a later schema is used, although its function is missing", { ignore }, async () => {
+  await using server = await PostgresServer.create();
+  using calls = openCalls(server.url);
+  await swap(calls, undefined, "first");
+  await runSql(server.url, `drop function distrilock_transact_v1; create schema ${ROLE}`);
+  equal(await headOf(calls), "first");
+});
+
+Deno.test(
+  "a login method that the driver does not know fails the call, and not the process",
+  { ignore },
+  async () => {
+    const GSSAPI_REQUEST = Buffer.from("520000000800000007", "hex");
+    const server = createServer((socket) =>
+      socket.on("error", () => {}).once("data", () => socket.end(GSSAPI_REQUEST))
+    );
+    await once(server.listen(0, "127.0.0.1"), "listening");
+    using calls = openCalls(
+      `${urlOf([{ host: "127.0.0.1", port: (server.address() as AddressInfo).port }])}?sslmode=disable`,
+    );
+    await rejects(read(calls), /unsupported response .* use a password/);
+    await once(server.close(), "close");
+  },
+);
