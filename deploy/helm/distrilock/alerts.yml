@@ -51,7 +51,22 @@ groups:
           summary: "etcd member {{ $labels.member }} uses over 80% of its quota"
           runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#etcd-is-full
 
-      # Failed etcd transactions are retried, and are normal during an etcd election.
+      - alert: DistrilockPostgresNotSynchronous
+        expr: max by (job) (distrilock_postgres_synchronous{lossless="true"}) == 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "--postgres-lossless-failover is set, but PostgreSQL has no synchronous replica"
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#postgresql-needs-attention
+
+      - alert: DistrilockPostgresFailedOver
+        expr: changes(max by (job) (distrilock_postgres_timeline)[15m:30s]) > 0
+        labels: { severity: ticket }
+        annotations:
+          summary: "PostgreSQL has failed over; distrilock status shows whether locks were lost"
+          runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#postgresql-has-failed-over
+
+      # Failed transactions are retried, and are normal during a failover of the database.
       - alert: DistrilockStoreErrors
         expr: sum by (instance, operation) (increase(distrilock_store_operations_total{result="failed",operation!="transaction"}[5m])) > 0
         labels: { severity: page }

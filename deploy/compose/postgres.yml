@@ -1,0 +1,47 @@
+# Two daemons on PostgreSQL. They need no volumes:
+#   docker compose -f deploy/compose/postgres.yml up --build --detach
+# Give clients both addresses. Locks survive the loss of either daemon, and a restart of the database.
+# This single-host setup is for evaluation. For production, see docs/deployment/postgres.md.
+name: distrilock-postgres
+
+x-daemon: &daemon
+  image: registry.invalid/owner/distrilock:0.1.0
+  build:
+    context: ../..
+    dockerfile: deploy/docker/Dockerfile
+  command: ["serve", "--address", "0.0.0.0:13123", "--http-address", "0.0.0.0:13124"]
+  environment:
+    DISTRILOCK_POSTGRES: postgres://distrilock:evaluation@postgres/locks
+    DISTRILOCK_INSECURE: "true"
+  depends_on: [postgres]
+  init: true
+  restart: unless-stopped
+  stop_grace_period: 45s
+  read_only: true
+  tmpfs: ["/tmp"]
+  cap_drop: ["ALL"]
+  security_opt: ["no-new-privileges:true"]
+  ulimits:
+    nofile: 65536
+
+services:
+  distrilock1:
+    <<: *daemon
+    hostname: distrilock1
+    ports: ["127.0.0.1:13123:13123", "127.0.0.1:13124:13124"]
+  distrilock2:
+    <<: *daemon
+    hostname: distrilock2
+    ports: ["127.0.0.1:23123:13123", "127.0.0.1:23124:13124"]
+
+  postgres:
+    image: postgres:17.6
+    restart: unless-stopped
+    environment:
+      POSTGRES_USER: distrilock
+      POSTGRES_PASSWORD: evaluation
+      POSTGRES_DB: locks
+    volumes: ["postgres:/var/lib/postgresql/data"]
+
+volumes:
+  postgres:
