@@ -62,6 +62,8 @@ export class Connection {
   #stream: Duplex | undefined;
   #isBusy = true;
   #isClosing = false;
+  /** The name of each prepared statement. Undefined behind a pooler. */
+  #prepared: Map<string, string> | undefined;
   /** The warning that the current statement has raised. */
   #warning: string | undefined;
 
@@ -90,6 +92,8 @@ export class Connection {
       throw fault;
     }
     const [row] = await this.query<ServerRow>(DESCRIBE_SERVER);
+    // A pooler announces a process id of its own, and may send the next statement to a backend that lacks it.
+    if (row!.pid === this.#client.processID) this.#prepared = new Map();
     return row!;
   }
 
@@ -100,10 +104,11 @@ export class Connection {
    * may never get it. The warning that says so has no code of its own, so any warning is a failure.
    */
   async query<Row>(text: string, values: readonly unknown[] = []): Promise<Row[]> {
+    const name = values.length > 0 ? this.#prepared?.getOrInsert(text, `s${this.#prepared.size}`) : undefined;
     this.#warning = undefined;
     this.#isBusy = true;
     try {
-      const { rows } = await this.#client!.query<Row>(text, values);
+      const { rows } = await this.#client!.query<Row>({ text, values, name });
       if (this.#warning === undefined) return rows;
       throw new KvFault(this.#warning, { ambiguous: true, reason: "unreplicated" });
     } catch (error) {

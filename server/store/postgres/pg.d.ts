@@ -21,8 +21,12 @@ interface ClientConfig {
 export class Client {
   constructor(config: ClientConfig);
   connect(): Promise<void>;
-  /** Without `values`, `text` may have several statements, and the result has no rows. */
-  query<Row>(text: string, values: readonly unknown[]): Promise<{ readonly rows: Row[] }>;
+  /** The process id that the server has announced. */
+  readonly processID: number;
+  /** With a `name`, the statement is prepared once. Without `values`, `text` may have several statements. */
+  query<Row>(
+    query: { text: string; values: readonly unknown[]; name: string | undefined },
+  ): Promise<{ readonly rows: Row[] }>;
   end(): Promise<void>;
   on(event: "error", listener: (error: Error) => void): void;
   on(event: "notice", listener: (notice: { readonly code?: string; readonly message: string }) => void): void;

@@ -78,7 +78,7 @@ export class PostgresCalls implements KvCalls, Disposable {
       const [row] = await query<sql.TransactRow>(link, statement, [lockTimeoutMs, ...values]);
       const { succeeded, results } = row!;
       const found = (succeeded ? transaction.then : transaction.otherwise).map(({ key }, index) => {
-        const value = results[index];
+        const value = results?.[index];
         return value ? { key, value } : undefined;
       });
       return { succeeded, found, revision: 0, ...identityIn(row!) };
@@ -214,19 +214,25 @@ function identityIn({ cluster_id, timeline }: Partial<sql.IdentityRow>): Databas
 /** Returns the statement for a transaction, and the function's arguments after the lock timeout. */
 function encode({ identity, when, then, otherwise }: Transaction): { statement: string; values: unknown[] } {
   const [comparison] = when;
-  const puts = then.filter((operation) => operation.do === "put");
+  const allPuts = then.filter((operation) => operation.do === "put");
+  const replacement = allPuts.find(({ key }) => key === comparison?.key);
+  const puts = allPuts.filter((put) => put !== replacement);
   const deletes = then.filter((operation) => operation.do === "delete");
   assert(when.length <= 1 && deletes.length <= 1, "a transaction has at most one comparison and one delete");
   assert(otherwise.every((operation) => operation.do === "get"), "a failed transaction only reads");
-  assert(!comparison || puts.some(({ key }) => key === comparison.key), "the compared key is replaced");
+  assert(!comparison || replacement, "the compared key is replaced");
   const [range] = deletes;
-  const keysToGet = (operations: readonly Operation[]) =>
-    operations.map((operation) => operation.do === "get" ? operation.key : null);
+  // The results line up with the operations. Without any get, the function skips its query.
+  const keysToGet = (operations: readonly Operation[]) => {
+    const keys = operations.map((operation) => operation.do === "get" ? operation.key : null);
+    return keys.some((key) => key !== null) ? keys : [];
+  };
   const values = [
     identity?.clusterId,
     identity?.timeline,
     comparison?.key,
     comparison?.value,
+    replacement?.value,
     keysToGet(then),
     keysToGet(otherwise),
     range?.key,

@@ -32,6 +32,7 @@ create or replace function distrilock_transact_v1(
   expected_timeline bigint default null,
   compared_key text default null,
   compared_value bytea default null,
+  replacement bytea default null,
   then_keys text[] default '{}',
   otherwise_keys text[] default '{}',
   delete_start text default null,
@@ -43,25 +44,30 @@ create or replace function distrilock_transact_v1(
   out succeeded boolean,
   out results bytea[]
 ) language plpgsql as $$
+declare
+  -- An assignment is several times cheaper than PERFORM, which runs a query.
+  ignored text;
+  wanted_keys text[];
 begin
   if pg_is_in_recovery() then
     raise read_only_sql_transaction using message = 'the server is a read-only replica';
   end if;
 
   -- An abandoned call must not keep its backend for as long as the head is locked.
-  perform set_config('lock_timeout', lock_timeout_ms::text, true),
-    -- A cancelled wait for the synchronous replica succeeds. Only a warning shows that it was cancelled.
-    set_config('client_min_messages', 'warning', true),
-    -- A plan that was cached for the empty table would go on scanning all of it.
-    set_config('enable_seqscan', 'off', true);
+  ignored := set_config('lock_timeout', lock_timeout_ms::text, true);
+  -- A cancelled wait for the synchronous replica succeeds. Only a warning shows that it was cancelled.
+  ignored := set_config('client_min_messages', 'warning', true);
+  -- A plan that was cached for the empty table would go on scanning all of it.
+  ignored := set_config('enable_seqscan', 'off', true);
   -- With a lower level, a crash or a failover would lose acknowledged commits.
   if current_setting('synchronous_commit') <> 'remote_apply' then
-    perform set_config('synchronous_commit', 'on', true);
+    ignored := set_config('synchronous_commit', 'on', true);
   end if;
 
-  -- The OIDs change when a dump is restored, or the database is copied, within the same cluster.
-  select concat_ws('/', system_identifier, pg_database.oid, 'distrilock'::regclass::oid) into cluster_id
-    from pg_control_system(), pg_database where datname = current_database();
+  -- The table's OID changes when a dump is restored, and that of its database when the database is copied. The
+  -- table's path is the cheapest source of the second.
+  cluster_id := concat_ws('/', (pg_control_system()).system_identifier,
+    split_part(pg_relation_filepath('distrilock'), '/', -2), 'distrilock'::regclass::oid);
   -- pg_control_checkpoint() would show the previous timeline for some time after a promotion.
   if has_timeline then
     timeline := ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint;
@@ -71,10 +77,9 @@ begin
     (cluster_id = expected_cluster_id and timeline is not distinct from expected_timeline);
   if succeeded and compared_key is not null then
     if compared_value is null then
-      -- A missing row cannot be locked, so it is inserted. One of the puts below sets its value.
-      insert into distrilock values (compared_key, '') on conflict do nothing;
+      insert into distrilock values (compared_key, replacement) on conflict do nothing;
     else
-      perform from distrilock where key = compared_key and value = compared_value for update;
+      update distrilock set value = replacement where key = compared_key and value = compared_value;
     end if;
     succeeded := found;
   end if;
@@ -89,11 +94,13 @@ begin
     end if;
   end if;
 
-  results := array(
-    select (select value from distrilock where key = wanted.key)
-    from unnest(case when succeeded then then_keys else otherwise_keys end) with ordinality wanted (key, place)
-    order by place
-  );
+  wanted_keys := case when succeeded then then_keys else otherwise_keys end;
+  if cardinality(wanted_keys) > 0 then
+    results := array(
+      select (select value from distrilock where key = wanted.key)
+      from unnest(wanted_keys) with ordinality wanted (key, place) order by place
+    );
+  end if;
 end $$`;
 
 /** The columns that identify the database. A `bigint` arrives as a string. */
@@ -104,13 +111,13 @@ export interface IdentityRow {
 
 export interface TransactRow extends IdentityRow {
   readonly succeeded: boolean;
-  readonly results: readonly (Uint8Array | null)[];
+  readonly results: readonly (Uint8Array | null)[] | null;
 }
 
 /** Each value that is put has a parameter of its own, because the driver would send an array as hex text. */
 export function transactStatement(putCount: number): string {
-  const values = Array.from({ length: putCount }, (_, index) => `$${12 + index}::bytea`);
-  return "select * from distrilock_transact_v1($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, " +
+  const values = Array.from({ length: putCount }, (_, index) => `$${13 + index}::bytea`);
+  return "select * from distrilock_transact_v1($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, " +
     `array[${values.join(", ")}]::bytea[])`;
 }
 
@@ -132,13 +139,15 @@ export interface ServerRow {
   readonly version_number: number;
   /** The same for two addresses that lead to one server, such as two poolers. */
   readonly started: string;
+  readonly pid: number;
 }
 
 export const DESCRIBE_SERVER = `
 select pg_is_in_recovery() or current_setting('transaction_read_only')::boolean as is_read_only,
   current_setting('fsync')::boolean as has_fsync,
   current_setting('server_version_num')::integer as version_number,
-  extract(epoch from pg_postmaster_start_time())::text as started`;
+  extract(epoch from pg_postmaster_start_time())::text as started,
+  pg_backend_pid() as pid`;
 
 /** Fails on a service that does not show its timeline. */
 export const PROBE_TIMELINE = "select pg_walfile_name(pg_current_wal_lsn())";
