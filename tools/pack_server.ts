@@ -154,9 +154,13 @@ function licenceNotices(scratch: string, inputs: readonly string[]): string {
     const { name, version, license } = JSON.parse(read(`${folder}/package.json`));
     const texts = readdirSync(join(scratch, folder)).filter((file) => /^(?:licen[cs]e|notice)/i.test(file))
       .sort().map((file) => read(`${folder}/${file}`));
-    // Some packages ship no licence file, only a copyright header in each source file.
-    const notices = texts.length > 0 ? texts : inputs.filter((path) => path.startsWith(`${folder}/`))
-      .flatMap((path) => /^\/\/ Copyright.*\n(?:\/\/.*\n)*/.exec(read(path)) ?? []);
+    // Some packages ship no licence file, only a header in each source file or a section of the README.
+    const notices = texts.length > 0 ? texts : [
+      ...inputs.filter((path) => path.startsWith(`${folder}/`))
+        .flatMap((path) => /^\/\/ Copyright.*\n(?:\/\/.*\n)*/.exec(read(path)) ?? []),
+      ...readdirSync(join(scratch, folder)).filter((file) => /^readme/i.test(file))
+        .flatMap((file) => /^#+ licen[cs]e$[^]*Copyright[^]*/im.exec(read(`${folder}/${file}`)) ?? []),
+    ];
     if (notices.length === 0) throw new Error(`Cannot pack the server: ${name} has no licence notice.`);
     return `===== ${name} ${version}: ${license} =====\n\n${[...new Set(notices)].join("\n")}\n`;
   }).join("\n");

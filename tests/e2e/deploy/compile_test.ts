@@ -222,5 +222,17 @@ Deno.test("running from source downloads only the packages that the daemon needs
     "croner",
     "hono",
     "node-forge",
+    // The PostgreSQL driver, and its dependencies.
+    ...[
+      "pg",
+      "pg-cloudflare",
+      "pg-connection-string",
+      "pg-int8",
+      "pg-pool",
+      "pg-protocol",
+      "pg-types",
+      "pgpass",
+    ],
+    ...["postgres-array", "postgres-bytea", "postgres-date", "postgres-interval", "split2", "xtend"],
   ]);
 });
