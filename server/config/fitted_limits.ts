@@ -16,6 +16,12 @@ import {
 import type { Config } from "./config.ts";
 import { flagOf } from "./options.ts";
 
+/**
+ * Holders lose their locks if a takeover lasts longer than 20 s. A slow core restores this many leases, and
+ * the default amount of data, in about half that time.
+ */
+const RESTORABLE_LOCKS_MAX = 200_000;
+
 /** What the process may use. Each value can be Infinity. */
 export interface Resources {
   readonly memoryBytes: number;
@@ -36,7 +42,10 @@ export function fitLimits(
   config: Pick<Config, "limits" | "limitsToFit" | "locksMax">,
   resources: Resources,
 ): FittedLimits {
-  const limits = { ...config.limits, locksMax: config.locksMax ?? planLocks(resources) };
+  const limits = {
+    ...config.limits,
+    locksMax: config.locksMax ?? Math.min(planLocks(resources), RESTORABLE_LOCKS_MAX),
+  };
   const affordable = connectionLimitsFor(resources.memoryBytes);
   const loweredByMemory = config.limitsToFit.filter((limit) => affordable[limit] < limits[limit]);
   for (const limit of loweredByMemory) limits[limit] = affordable[limit];

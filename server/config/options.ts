@@ -237,7 +237,7 @@ export const OPTIONS = {
   locksMax: {
     form: count(1, 10_000_000),
     help:
-      "Maximum locks, leases and waiting requests; one account can use three quarters (default: based on memory)",
+      "Maximum locks, leases and waiting requests; one account can use three quarters (default: based on memory, up to 200000)",
   },
   force: {
     form: SWITCH,
