@@ -30,3 +30,9 @@ Deno.test("[P-61] a low open file limit is explained without naming an option", 
   equal(explanations.length, 1);
   match(explanations[0]!, /^Connections have 9952 file descriptors\.[^-]*which is 20000 \(ulimit -Hn/);
 });
+
+Deno.test("ample memory allows no more locks by default than a takeover can restore in time", () => {
+  const locksMaxOf = (...flags: string[]) =>
+    fitLimits(readTestConfig(["--directory=/locks", ...flags]), AMPLE).limits.locksMax;
+  deepEqual([locksMaxOf(), locksMaxOf("--locks-max=2000000")], [200_000, 2_000_000]);
+});
