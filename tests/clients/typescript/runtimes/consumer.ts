@@ -75,6 +75,7 @@ import {
   type OnceResult,
   type Party,
   type PartyRef,
+  type PostgresHealth,
   type RecoveryCause,
   type RecoveryStatus,
   type ReleaseFailedEvent,
@@ -139,6 +140,7 @@ export interface Everything {
     Health,
     ServerHealth,
     EtcdMemberHealth,
+    PostgresHealth,
   ];
   readonly history: readonly [
     HistoryBlocker,
