@@ -8,7 +8,7 @@
 export const GUARANTEES = ["local", "nfs", "quorum", "postgres"] as const;
 
 /**
- * Why acknowledged state may be missing. "quorum" means that etcd was forced to go on without one, and
+ * Why acknowledged state may be missing. "quorum" means that etcd was forced to continue without one, and
  * "failover" that a replica of the database was promoted.
  */
 export const RECOVERY_CAUSES = ["power", "repair", "restore", "rollback", "quorum", "failover"] as const;

@@ -70,7 +70,7 @@ function postgresFaults(cluster: Cluster, pair: PostgresPair, daemon: Node): Fau
       );
     }
   };
-  // The daemons see commits that the replica never gets, and the former primary goes on answering them.
+  // The daemons see commits that the replica never gets, and the former primary keeps answering them.
   const depose = (how: "cancel" | "terminate") => async (ms: number) => {
     await pair.stopReplication();
     await interruptCommits(how, ms / 2);

@@ -323,7 +323,7 @@ async function rollBackEtcd(context: Context): Promise<void> {
   await expectRecovery(context);
 }
 
-/** Promotes PostgreSQL's replica. Some daemons go on reaching the former primary until `untilMs`. */
+/** Promotes PostgreSQL's replica. Some daemons keep reaching the former primary until `untilMs`. */
 function promote(
   { cluster: { world, database, servers }, random }: Context,
   untilMs: number,

@@ -92,7 +92,8 @@ export class Connection {
       throw fault;
     }
     const [row] = await this.query<ServerRow>(DESCRIBE_SERVER);
-    // A pooler announces a process id of its own, and may send the next statement to a backend that lacks it.
+    // Behind a pooler, the next call may reach a backend that lacks our prepared statements. A pooler gives
+    // itself away by announcing a process id of its own.
     if (row!.pid === this.#client.processID) this.#prepared = new Map();
     return row!;
   }

@@ -191,7 +191,7 @@ async function query<Row>(link: Link, statement: string, values: readonly unknow
   return await run();
 }
 
-/** Ends the sessions that block a call for no good reason, and returns the call's fault. */
+/** Terminates this role's idle sessions that block a call, and returns the call's fault. */
 async function unblock({ connection }: Link, cause: unknown): Promise<KvFault> {
   const blockers = await connection.query<sql.BlockerRow>(sql.END_STALLED_WRITERS);
   if (blockers.some(({ wait_event }) => wait_event === "SyncRep")) {

@@ -1,5 +1,5 @@
 /**
- * All SQL of the store. Each statement is a transaction of its own and leaves no session state, so a frozen
+ * All SQL of the store. Each statement is a transaction of its own and needs no session state, so a frozen
  * daemon holds no row lock, and a pooler may send each statement to another backend.
  *
  * Source: PostgreSQL manual, "Transaction Isolation" and "Synchronous Replication".
@@ -57,7 +57,7 @@ begin
   ignored := set_config('lock_timeout', lock_timeout_ms::text, true);
   -- A cancelled wait for the synchronous replica succeeds. Only a warning shows that it was cancelled.
   ignored := set_config('client_min_messages', 'warning', true);
-  -- A plan that was cached for the empty table would go on scanning all of it.
+  -- A plan that was cached for the empty table would keep scanning all of it.
   ignored := set_config('enable_seqscan', 'off', true);
   -- With a lower level, a crash or a failover would lose acknowledged commits.
   if current_setting('synchronous_commit') <> 'remote_apply' then

@@ -82,7 +82,7 @@ Deno.test(
 );
 
 Deno.test(
-  "a daemon that was deposed in the lost commits does not go on with its locks",
+  "a daemon that was deposed in the lost commits does not keep serving its locks",
   { ignore },
   async () => {
     await using pair = await PostgresPair.create({ isSynchronous: true });

@@ -99,7 +99,7 @@ Deno.test("a backup moves the data into PostgreSQL, and out again", { ignore }, 
   await checkRestored(moved, await client.jobs({ prefix: "moved/" }), await nextToken(client));
 });
 
-Deno.test("[I-21] doctor creates nothing and finds damage, which repair mends", { ignore }, async () => {
+Deno.test("[I-21] doctor creates nothing and finds damage, which repair fixes", { ignore }, async () => {
   await using server = await PostgresServer.create();
   const run = (command: string) => runCommand("", [command, "--postgres", server.url]);
   match((await run("doctor")).output, /ok +table +"distrilock" does not exist yet/);
