@@ -35,12 +35,13 @@ Run it again on the same DIR to add clients, renew the certificates, change the 
     { name: "postgres", value: "URL", help: "Store the locks in this PostgreSQL database" },
     { name: "etcd", value: "URL,…", help: "Use this etcd cluster instead of running etcd on the servers" },
     { name: "managed-etcd", help: "Run etcd even on a single server, so that it can grow without downtime" },
+    { name: "new-store", help: "Move to another kind of store, and keep the credentials; back up first" },
     {
       name: "kubernetes",
       value: "NAMESPACE/RELEASE",
       help: "Write Secrets and values for the Helm chart instead of scripts",
     },
-    { name: "replicas", value: "N", help: "With --kubernetes, the number of pods (default 3)" },
+    { name: "replicas", value: "N", help: "With --kubernetes, the number of pods" },
     { name: "renew", help: "Issue new server certificates, valid for five years" },
     {
       name: "replace-ca",

@@ -1,7 +1,7 @@
 /**
  * The test runner: `deno run -A tests/run.ts [--short | --smoke] [--store=NAME] [PATH…] [FLAG…]`.
  *
- * - By default, runs every test except the NFS tests (`deno task nfs`).
+ * - By default, runs every test except those of NFS and Kubernetes, which have tasks of their own.
  * - `--short` samples the exhaustive sweeps (`support/short_run.ts`) and leaves out the end-to-end tests,
  *   which are in `tests/e2e/` and `tests/clients/`.
  * - `--smoke` runs the smoke tests (`support/smoke.ts`), and fails if one is missing or skipped.
@@ -45,7 +45,8 @@ if (!STORES.includes(store)) {
   Deno.exit(64);
 }
 
-const ALL_FILES = globSync("tests/**/*_test.ts", { cwd: ROOT }).sort();
+const ALL_FILES = globSync("tests/**/*_test.ts", { cwd: ROOT }).sort()
+  .filter((file) => !file.startsWith("tests/kubernetes/"));
 const sourceOf = (file: string) => Deno.readTextFileSync(new URL(file, ROOT));
 const isEndToEnd = (file: string) => file.startsWith("tests/e2e/") || file.startsWith("tests/clients/");
 

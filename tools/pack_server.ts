@@ -89,6 +89,7 @@ export async function packServer(directory: string): Promise<string> {
     rewriteModuleUrls(built);
     Deno.writeTextFileSync(`${built}/package.json`, `${JSON.stringify(MANIFEST, null, 2)}\n`);
     Deno.writeTextFileSync(`${built}/THIRD_PARTY_NOTICES.txt`, licenceNotices(scratch, inputs));
+    Deno.copyFileSync(`${ROOT}deploy/systemd/distrilock.service`, `${built}/distrilock.service`);
     Deno.copyFileSync(`${ROOT}LICENSE`, `${built}/LICENSE`);
     Deno.copyFileSync(`${ROOT}tools/npm/README.md`, `${built}/README.md`);
     Deno.copyFileSync(`${ROOT}tools/npm/types.d.ts`, `${built}/node/mod.d.cts`);

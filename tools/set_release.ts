@@ -31,7 +31,7 @@ const VERSION_PLACES: readonly (readonly [path: RegExp, prefix: RegExp])[] = [
   [/\/Chart\.yaml$/, /^(version|appVersion): /],
   [/\/Dockerfile$/, /image\.version="/],
   [/\.(md|xml)$/, /<artifactId>distrilock-client<\/artifactId>\s*<version>/],
-  [/\.(md|yml)$/, /\bdistrilock(-client)?[-:@]/],
+  [/\.(md|yml)$/, /\bdistrilock(-client)?[-:@]|\$image:|charts\/distrilock --version /],
 ];
 
 /** In Markdown, the installation from a clone, followed by a comment with the text that replaces it. */

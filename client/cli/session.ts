@@ -219,12 +219,16 @@ function exists(path: string): boolean {
   }
 }
 
+/** What each pipe has contained, for commands that connect more than once. */
+const PIPES = new Map<string, unknown>();
+
 /**
  * Reads a file now and returns a function that rereads it, to support rotation. The function returns the
  * previous content if the file was deleted or is a pipe, such as `<(…)`, which can be read only once.
  */
 function reader<T>(read: (path: string) => T, path: string): () => T {
-  let last = read(path);
+  let last = PIPES.has(path) ? PIPES.get(path) as T : read(path);
+  if (statSync(path, { throwIfNoEntry: false })?.isFile() === false) PIPES.set(path, last);
   return () => {
     if (statSync(path, { throwIfNoEntry: false })?.isFile()) last = read(path);
     return last;

@@ -15,7 +15,7 @@ x-daemon: &daemon
   build:
     context: ../..
     dockerfile: deploy/docker/Dockerfile
-  command: ["serve", "--address", "0.0.0.0:13123", "--http-address", "0.0.0.0:13124"]
+  command: ["serve", "--address", ":13123", "--http-address", ":13124"]
   init: true
   restart: unless-stopped
   stop_grace_period: 45s

@@ -9,7 +9,7 @@ x-daemon: &daemon
   build:
     context: ../..
     dockerfile: deploy/docker/Dockerfile
-  command: ["serve", "--address", "0.0.0.0:13123", "--http-address", "0.0.0.0:13124"]
+  command: ["serve", "--address", ":13123", "--http-address", ":13124"]
   environment:
     DISTRILOCK_POSTGRES: postgres://distrilock:evaluation@postgres/locks
     DISTRILOCK_INSECURE: "true"

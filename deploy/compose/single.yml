@@ -14,9 +14,9 @@ services:
     command: [
       "serve",
       "--address",
-      "0.0.0.0:13123",
+      ":13123",
       "--http-address",
-      "0.0.0.0:13124",
+      ":13124",
       "--insecure",
     ]
     init: true

@@ -105,7 +105,10 @@ async function bootstrap(cluster: ManagedCluster): Promise<number> {
   // A daemon that has just been started may not have created its directory yet.
   if (await waitUntil(() => existsSync(cluster.directory))) {
     using _request = request(markers, "bootstrap");
-    if (await waitUntil(() => !markers.has("bootstrap"))) return report("The servers have formed a cluster.");
+    if (await waitUntil(() => !markers.has("bootstrap"))) {
+      await untilServing(markers);
+      return report("The servers have formed a cluster.");
+    }
   }
   throw new MemberError("Cannot bootstrap a cluster: all servers must be running. Check this server's log.");
 }
@@ -131,10 +134,18 @@ async function recover(cluster: ManagedCluster, args: ParsedArgs): Promise<numbe
   if (text === undefined) {
     throw new MemberError("The cluster has not been recovered. Check this server's log.");
   }
-  await printData(
-    `${text.trimEnd()}\nThis server is now the only member. Next, run "distrilock cluster add".\n`,
-  );
+  await printData(`${text.trimEnd()}\n`);
+  await untilServing(markers);
+  await printData('This server is now the only member. Next, run "distrilock cluster add".\n');
   return EXIT_CODES.ok;
+}
+
+/**
+ * Waits for the daemon, which opens its ports only after etcd has started, so that the next command works.
+ */
+async function untilServing(markers: Markers): Promise<void> {
+  if (await waitUntil(() => !markers.has("starting"))) return;
+  throw new MemberError("The cluster exists, but this server does not serve clients. Check its log.");
 }
 
 /**

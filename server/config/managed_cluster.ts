@@ -50,6 +50,9 @@ export interface StartPlan {
   readonly recoveryPort?: number;
 }
 
+/** The host of a listen address that stands for all interfaces, on IPv4 and IPv6. See `bindAddress`. */
+export const ANY_HOST = "*";
+
 /** Distinguishes the cluster from others that were bootstrapped by mistake at the same addresses. */
 const TOKEN = "distrilock-managed";
 
@@ -84,7 +87,7 @@ export function bootstrapMembers(cluster: ManagedCluster): InitialMember[] {
  */
 export function listenHost({ host }: MemberHost): string {
   if (isIP(host)) return host;
-  return host === "localhost" ? "127.0.0.1" : "0.0.0.0";
+  return host === "localhost" ? "127.0.0.1" : ANY_HOST;
 }
 
 /** Returns the directory of a member's data. */
@@ -116,7 +119,8 @@ export function memberArguments(
 ): string[] {
   const { self, tls } = cluster;
   const [client, peer] = [clientUrl(cluster, self), peerUrl(cluster, self)];
-  const listen = { host: listenHost(self), port: self.port };
+  // In Go, 0.0.0.0 stands for IPv6 too, where the host has it.
+  const listen = { host: listenHost(self) === ANY_HOST ? "0.0.0.0" : listenHost(self), port: self.port };
   const flags: Readonly<Record<string, string>> = {
     "name": hostName(self),
     "data-dir": dataDirectory(cluster),

@@ -12,6 +12,7 @@ import { TEXT_BYTES_MAX } from "../../client/protocol/limits.ts";
 import { type ConfigurableLimit, LIMIT_NAMES, LIMIT_RULES } from "../runtime/limits.ts";
 import { LOG_LEVELS, type LogLevel } from "../runtime/log.ts";
 import { NAME_CLASSES_MAX, type NameClassRule, parseNameClasses } from "../observe/name_classes.ts";
+import { ANY_HOST } from "./managed_cluster.ts";
 import { isPostgresUrl } from "./postgres_url.ts";
 
 export interface ValueFormat<T> {
@@ -37,7 +38,7 @@ export interface Option<T> {
 }
 
 export interface ListenAddress {
-  /** An IPv4 or IPv6 address (without brackets), or a host name. */
+  /** An IPv4 or IPv6 address (without brackets), a host name, or {@link ANY_HOST}. */
   readonly host: string;
   /** 0 = any free port. */
   readonly port: number;
@@ -45,8 +46,13 @@ export interface ListenAddress {
 
 const ADDRESS: ValueFormat<ListenAddress | null> = {
   placeholder: "HOST:PORT",
-  expected: "HOST:PORT, [IPV6]:PORT or off",
-  parse: (text) => text === "off" ? null : parseAddress(text),
+  expected: "HOST:PORT, [IPV6]:PORT, :PORT for all interfaces, or off",
+  parse(text) {
+    if (text === "off") return null;
+    if (!text.startsWith(":")) return parseAddress(text);
+    const address = parseAddress(`0.0.0.0${text}`);
+    return address && { host: ANY_HOST, port: address.port };
+  },
 };
 
 /** The default port for connections between the daemons of a cluster. */
@@ -177,7 +183,11 @@ const SIZE: ValueFormat<number> = {
 /** All options except the limits. */
 export const OPTIONS = {
   /** Null if TCP is disabled. */
-  address: { form: ADDRESS, initial: "127.0.0.1:13123", help: 'TCP listen address, or "off"' },
+  address: {
+    form: ADDRESS,
+    initial: "127.0.0.1:13123",
+    help: 'TCP listen address, ":PORT" for all interfaces, or "off"',
+  },
   /** Null if HTTP and WebSocket are disabled. */
   httpAddress: {
     form: ADDRESS,
@@ -361,7 +371,7 @@ export function flagOf(key: string): string {
 
 /** Whether the address stands for all interfaces. */
 export function isWildcard({ host }: ListenAddress): boolean {
-  return host === "0.0.0.0" || host === "::";
+  return host === ANY_HOST || host === "0.0.0.0" || host === "::";
 }
 
 /** Whether the address is reachable only from this host. */

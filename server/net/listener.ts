@@ -6,6 +6,7 @@
 import type { SecureContext } from "node:tls";
 import { assert } from "../runtime/assert.ts";
 import type { Connections } from "./connections.ts";
+import { bindAddress, withUnmappedAddress } from "./dual_stack.ts";
 import { isDisconnect, type Socket, unixSocket } from "./socket.ts";
 import { TlsSocket } from "./tls.ts";
 import { wrongPortResponse } from "./wrong_port.ts";
@@ -84,10 +85,11 @@ export class Listener {
     return this.#kind === "http" ? "http" : "tcp";
   }
 
-  #prepare(socket: Deno.TcpConn | Deno.UnixConn, { log }: Connections): Socket {
-    if (!("setNoDelay" in socket)) return unixSocket(socket);
-    socket.setNoDelay(true);
-    socket.setKeepAlive(true);
+  #prepare(connection: Deno.TcpConn | Deno.UnixConn, { log }: Connections): Socket {
+    if (!("setNoDelay" in connection)) return unixSocket(connection);
+    connection.setNoDelay(true);
+    connection.setKeepAlive(true);
+    const socket = withUnmappedAddress(connection);
     if (!this.tls) return socket;
     return new TlsSocket(socket, this.tls, (first) => {
       log.warn(`${this.#protocol}.wrong_port`, { peer: socket.remoteAddr.hostname, speaks: "no TLS" });
@@ -96,7 +98,8 @@ export class Listener {
   }
 }
 
-function listenTcp(kind: ListenerKind, { host, port }: { host: string; port: number }): Deno.TcpListener {
+function listenTcp(kind: ListenerKind, at: { host: string; port: number }): Deno.TcpListener {
+  const [host, port] = [bindAddress(at.host), at.port];
   try {
     return Deno.listen({ hostname: host, port, tcpBacklog: BACKLOG });
   } catch (error) {

@@ -15,7 +15,7 @@ export async function deployLocal(store: "single" | "standby"): Promise<Deployme
   await using starting = new AsyncDisposableStack();
   const lab = starting.use(new Lab(["lock1"]));
   const host = lab.host("lock1");
-  await lab.machines.installBinary();
+  await lab.machines.installBinary(["lock1", "app1", "app2"]);
   // The directory gets a file system of its own, which a trial can fill.
   await host.must(`mkdir -p ${DIRECTORY}; mount -t tmpfs -o size=2G tmpfs ${DIRECTORY}`);
   await lab.follow(commandsOf("deployment/single-server", "Serve other hosts").slice(0, 1));

@@ -19,7 +19,7 @@ export async function deployPostgres(): Promise<Deployment> {
   const spaces = [lab.host("db1").space, lab.host("db2").space] as const;
   const [first, second] = spaces.map(({ host, through }) => ({ host, through, port: 5432 }));
   const pair = lab.use(new PostgresPair({ isSynchronous: true, places: [first!, second!] }));
-  await Promise.all([pair.start(), lab.machines.installBinary()]);
+  await Promise.all([pair.start(), lab.machines.installBinary(["lock1", "lock2", "app1"])]);
   await tune(pair, true);
   const deploy = commandsOf(GUIDE, "Deploy two servers").map((text) =>
     text.replace("--clients app1", "$&,app2")

@@ -9,12 +9,14 @@
 import { equal, ok } from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { fileURLToPath } from "node:url";
+import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import { eventually } from "./eventually.ts";
 import { commandsOf } from "./guides.ts";
 import { type NetNamespace, NetNamespaces, NO_NAMESPACES } from "./faults/net_namespaces.ts";
 
 const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 const SYSTEMD = "/usr/lib/systemd/systemd";
+const TARBALL = `distrilock-${SOFTWARE_VERSION}.tgz`;
 /** Boot timeout. */
 const START_MS = 60_000;
 
@@ -111,7 +113,8 @@ exec nsenter --all --target "$(cat "$MACHINES/$host/pid")" \\
 [ "$1" != -r ] || { recursive=-rL; shift; }
 for to; do :; done
 host=\${to%%:*}
-to=/proc/$(cat "$MACHINES/\${host#root@}/pid")/root\${to#*:}
+path=\${to#*:}
+to=/proc/$(cat "$MACHINES/\${host#root@}/pid")/root\${path:-/root}
 while [ $# -gt 1 ]; do
   cp $recursive "$1" "$to" || exit
   shift
@@ -119,6 +122,11 @@ done
 `,
   // Run from source, because `deno task compile` takes minutes and is tested separately.
   npx: `#!/bin/sh
+if [ "$*" = "-y deno@${Deno.version.deno} task pack" ]; then
+  [ ! -e dist/${TARBALL} ] || exit 0
+  exec "${Deno.execPath()}" eval --quiet --config "${ROOT}deno.json" \\
+    'await (await import("${ROOT}tools/pack_server.ts")).packServer("dist")'
+fi
 [ "$*" = "-y deno@${Deno.version.deno} task compile" ] || exit 1
 mkdir -p dist
 cat >dist/distrilock <<'END'
@@ -144,10 +152,15 @@ export class Machines implements AsyncDisposable {
   readonly #supervisors = new Map<string, Deno.ChildProcess>();
 
   /** Starts machines that resolve each other by name. Those in `services` run systemd. */
-  constructor(directory: string, services: readonly string[], others: readonly string[] = []) {
+  constructor(
+    directory: string,
+    services: readonly string[],
+    others: readonly string[] = [],
+    { isIpv6 = false } = {},
+  ) {
     this.#directory = directory;
     const names = this.#names = [...services, ...others];
-    this.spaces = new NetNamespaces(names.length);
+    this.spaces = new NetNamespaces(names.length, { isIpv6 });
     const hosts = names.map((name, index) => `${this.spaces.all[index]?.host} ${name}\n`);
     Deno.writeTextFileSync(`${directory}/hosts`, `127.0.0.1 localhost\n${hosts.join("")}`);
     for (const folder of ["tools", "project"]) Deno.mkdirSync(`${directory}/${folder}`);
@@ -176,6 +189,21 @@ export class Machines implements AsyncDisposable {
     for (const name of this.#names) await this.up(name);
     await this.must(commandsOf("installation", "Build the binary").join("\n"));
     for (const host of hosts) await this.must(`scp dist/distrilock root@${host}:/usr/local/bin/`);
+  }
+
+  /** Like {@link installBinary}, but installs the npm package on `hosts`, as the guides do. */
+  async installPackage(hosts: readonly string[]): Promise<void> {
+    await this.installBinary();
+    const [install] = commandsOf("installation", "Install on a server");
+    // The machines cannot reach a registry, so they get a cache that has the package's dependencies.
+    await this.must(`npx -y deno@${Deno.version.deno} task pack
+      npm install --global --prefix local --cache npm-cache ./dist/${TARBALL}
+      printf 'offline=true\\ncache=/root/npm-cache\\nregistry=%s\\n' "$(npm config get registry)" >.npmrc
+      for host in ${hosts.join(" ")}; do
+        scp -r npm-cache .npmrc root@$host:
+        ${install}
+      done
+      rm .npmrc`);
   }
 
   /** Waits until a machine has booted. Otherwise rejects with the errors of its boot. */

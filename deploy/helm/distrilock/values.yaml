@@ -13,8 +13,23 @@ image:
 # Labels for all resources and pods.
 commonLabels: {}
 
-# 3 or 5 for high availability, or 1. With an external etcd, 2 and 4 work too.
-replicas: 3
+postgres:
+  # A Secret for the database, as CloudNativePG and other operators create it. If empty, the replicas run etcd.
+  existingSecret: ""
+  # The Secret's key with the database's URL.
+  urlKey: uri
+  # For a Secret without a URL, such as postgres://distrilock@db/locks. Leave out the password.
+  url: ""
+  # The Secret's key with the password, which running servers read again. With Argo CD, set this to "" if the
+  # Secret has no such key.
+  passwordKey: password
+  # A Secret with the ca.crt of the database, whose certificate is then verified.
+  caSecret: ""
+  # States that only a synchronous replica is ever promoted. A failover then costs no lock.
+  losslessFailover: false
+
+# Default: 2 with PostgreSQL or an external etcd, and otherwise 3. Managed etcd needs 1, 3 or 5.
+replicas: null
 # Runs etcd even with one replica, so that the release can grow later.
 managedEtcd: false
 
@@ -23,6 +38,13 @@ managedEtcd: false
 clients:
   app: "read,acquire:*"
 
+# Replaces generated credentials. Upgrade with each step in turn, two minutes apart: trust, switch and retire.
+rotation:
+  step: ""
+  # The clients that get a new access key, and whether the CA is replaced. The first step reads these.
+  clients: []
+  ca: false
+
 accessKeys:
   # A Secret with your own "access-keys" file. "clients" is then ignored.
   existingSecret: ""
@@ -30,8 +52,14 @@ accessKeys:
 tls:
   # A Secret with your own tls.crt, tls.key and ca.crt, as cert-manager writes it.
   existingSecret: ""
-  # More DNS names for the generated certificate, such as a load balancer's.
+  # More DNS names or IP addresses for the generated certificate, such as a load balancer's.
   aliases: []
+
+service:
+  # LoadBalancer or NodePort lets in clients from outside the cluster. Add their address to tls.aliases.
+  type: ClusterIP
+  annotations: {}
+  loadBalancerSourceRanges: []
 
 # Lets "helm template" and "helm diff" generate throwaway credentials. Never deploy their output.
 preview: false
@@ -67,6 +95,8 @@ serviceAccount:
   annotations: {}
 
 storage:
+  # With PostgreSQL or an external etcd, the pods have volumes only if the lock history is to outlast them.
+  keepHistory: false
   # Holds etcd's database (up to 2 GB) and its log, and the lock history (256 MB by default).
   size: 8Gi
   # Default: the cluster's default class.
@@ -80,7 +110,7 @@ resources:
   limits: { memory: 2Gi }
 
 antiAffinity:
-  # Disable this to evaluate three replicas on fewer nodes.
+  # Disable this to evaluate several replicas on one node.
   enabled: true
   topologyKey: kubernetes.io/hostname
 # A constraint without a labelSelector applies to this release's servers.
@@ -109,7 +139,8 @@ networkPolicy:
   clients: []
 
 backup:
-  # Runs "distrilock backup" as a CronJob, with the Secret NAME-client-admin.
+  # Runs "distrilock backup" as a CronJob, with the Secret NAME-client-admin. Also adds NAME-restore, a
+  # suspended CronJob whose pod has the same files.
   enabled: false
   schedule: "0 3 * * *"
   # The PersistentVolumeClaim that receives the files. Required.

@@ -20,12 +20,13 @@ import { assert } from "../../runtime/assert.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
 import { newAccessKey, parseAccessKeys, SUBJECT } from "../../auth/access_keys.ts";
 import { accessKeyLine } from "../access_key.ts";
-import { kubernetesSecrets, kubernetesValues } from "./kubernetes.ts";
+import { clientSecrets, kubernetesValues, serverSecrets } from "./kubernetes.ts";
 import { recordAccessKey, replaceAccessKey, replaceCa, revokeOldKeys, signingCa } from "./rotation.ts";
 import { Directory } from "./directory.ts";
 import installer from "./install.sh" with { type: "text" };
 import {
   certificateHosts,
+  changesStore,
   clientHosts,
   isManaged,
   mayBeOtherDatabase,
@@ -41,10 +42,15 @@ const ADMIN_RULES = ["read,acquire,break,admin:*"];
 /** The only client whose key is on the servers. */
 const STATUS = "status";
 const STATUS_RULES = ["monitor:*"];
+/** In a pod, it also lets `kubectl exec` look at locks. Whoever can run that can read the store anyway. */
+const POD_STATUS_RULES = ["read,monitor:*"];
 /** The owner of the certificate that all pods share. */
 const PODS = "pods";
-const SECRETS_FILE = "kubernetes/secrets.json";
+const SERVER_SECRETS_FILE = "kubernetes/servers.json";
+const CLIENT_SECRETS_FILE = "kubernetes/clients.json";
 const VALUES_FILE = "kubernetes/values.json";
+/** The kubelet updates a mounted Secret at its next sync, which by default comes within 90 s. */
+const SECRET_UPDATE_SECONDS = 120;
 const CLIENT_RULES = ["read,acquire:*"];
 /** Ends a here-document in the installer. */
 const DELIMITER = "END_OF_FILE";
@@ -116,7 +122,9 @@ function update(directory: Directory, previous: Topology | undefined, args: Pars
 
 function updateClients(directory: Directory, topology: Topology, args: ParsedArgs): void {
   if (!directory.has(clientFile(ADMIN))) addClient(directory, topology, ADMIN, ADMIN_RULES);
-  if (!directory.has(clientFile(STATUS))) addClient(directory, topology, STATUS, STATUS_RULES);
+  if (!directory.has(clientFile(STATUS))) {
+    addClient(directory, topology, STATUS, topology.kubernetes ? POD_STATUS_RULES : STATUS_RULES);
+  }
   const rules = args.texts("allow");
   if (rules.length > 0 && !args.text("clients")) throw new UsageError("Option --allow requires --clients.");
   for (const name of namesIn(args, "clients")) {
@@ -210,15 +218,17 @@ function issueCertificate(directory: Directory, server: string, hosts: readonly 
 
 /** Writes the Secrets that the Helm chart expects, and the values that refer to them. */
 function writeManifests(directory: Directory, topology: Topology): void {
-  const secrets = kubernetesSecrets(topology.kubernetes!, {
+  const release = topology.kubernetes!;
+  const credentials = {
     ca: directory.read("ca.pem"),
     certificate: directory.read(serverFile(PODS, "cert.pem")),
     key: directory.read(serverFile(PODS, "key.pem")),
     accessKeys: directory.read("access-keys"),
     clients: readClients(directory),
-  });
-  directory.write(SECRETS_FILE, toJson(secrets));
-  directory.write(VALUES_FILE, toJson(kubernetesValues(topology.kubernetes!, topology)));
+  };
+  directory.write(SERVER_SECRETS_FILE, toJson(serverSecrets(release, credentials)));
+  directory.write(CLIENT_SECRETS_FILE, toJson(clientSecrets(release, credentials)));
+  directory.write(VALUES_FILE, toJson(kubernetesValues(release, topology)));
 }
 
 /** Writes a script that contains and installs all files of a server. */
@@ -277,30 +287,45 @@ function kubernetesSteps(
   previous: Topology | undefined,
   topology: Topology,
 ): Steps | undefined {
-  if (![SECRETS_FILE, VALUES_FILE].some((file) => directory.isChanged(file))) return undefined;
   const { namespace, name } = topology.kubernetes!;
-  return {
-    "Create or update the Secrets:": [
-      `kubectl apply --server-side -f ${shellWord(directory.path(SECRETS_FILE))}`,
-    ],
-    "Deploy the chart with these values, which contain no secrets:": [shellWord(directory.path(VALUES_FILE))],
-    "Restart the pods:": previous && directory.isChanged("ca.pem")
-      ? [`kubectl -n ${namespace} rollout restart statefulset ${name}`]
-      : [],
-    "Admit the new pods, as the Kubernetes guide shows:": addedServers(previous, topology).map((server) =>
-      `distrilock cluster add ${server}`
+  const ifChanged = (file: string, ...lines: string[]) => directory.isChanged(file) ? lines : [];
+  const apply = (file: string) => `kubectl apply --server-side -f ${shellWord(directory.path(file))}`;
+  const deploy = {
+    "Deploy the chart with these values, which contain no secrets, as the Kubernetes guide shows:": ifChanged(
+      VALUES_FILE,
+      shellWord(directory.path(VALUES_FILE)),
     ),
-    "Once the pods are running, create the cluster:": !previous && isManaged(topology)
-      ? [`kubectl -n ${namespace} exec ${name}-0 -- distrilock cluster bootstrap`]
-      : [],
   };
+  if (!previous) {
+    return { "Create the Secrets:": [apply(SERVER_SECRETS_FILE), apply(CLIENT_SECRETS_FILE)], ...deploy };
+  }
+  // A new pod gets a Secret's latest version, but a running pod only a minute later. A client that started in
+  // between would be refused, so the servers get their Secrets first, and the restart shows when they have.
+  const steps = {
+    "Update the servers first:": ifChanged(
+      SERVER_SECRETS_FILE,
+      apply(SERVER_SECRETS_FILE),
+      `kubectl -n ${namespace} rollout restart statefulset ${name}`,
+      `kubectl -n ${namespace} rollout status statefulset ${name}`,
+    ),
+    "Update the clients, and wait until Kubernetes has passed that on to their pods:": ifChanged(
+      CLIENT_SECRETS_FILE,
+      apply(CLIENT_SECRETS_FILE),
+      `sleep ${SECRET_UPDATE_SECONDS}`,
+    ),
+    ...deploy,
+  };
+  return Object.values(steps).flat().length > 0 ? steps : undefined;
 }
 
 function hostSteps(
   directory: Directory,
-  previous: Topology | undefined,
+  before: Topology | undefined,
   topology: Topology,
 ): Steps | undefined {
+  // Servers on a new store are set up like a new installation.
+  const isMove = changesStore(before, topology);
+  const previous = isMove ? undefined : before;
   const path = (name: string) => shellWord(directory.path(name));
   const servers = topology.servers.filter((server) => directory.isChanged(serverFile(server, "install.sh")));
   const clients = clientNames(directory).filter((name) =>
@@ -315,6 +340,9 @@ function hostSteps(
     ? 'Update the servers one at a time, and wait for "distrilock status --check" after each restart:'
     : "Install or update the servers:";
   return {
+    "Once you have a backup, stop the previous servers:": isMove
+      ? before!.servers.map((server) => `ssh root@${server} systemctl disable --now distrilock`)
+      : [],
     "Add the new servers:": added.flatMap((server) => [
       install(server),
       `distrilock cluster add ${shellWord(urlHost(server))} --client-config ${path(clientFile(ADMIN))}`,
@@ -322,6 +350,9 @@ function hostSteps(
     [heading]: servers.filter((server) => !added.includes(server)).map(install),
     "Create the cluster:": !previous && isManaged(topology)
       ? [`ssh root@${servers[0]} distrilock cluster bootstrap`]
+      : [],
+    "Restore the backup before you start the clients:": isMove
+      ? [`distrilock restore locks.backup --up-to-date --client-config ${path(clientFile(ADMIN))}`]
       : [],
     "Copy each client's file to /etc/distrilock/client.json on its host, and chown it to the application's user:":
       clients.map((name) => path(clientFile(name))),

@@ -37,10 +37,12 @@ main() {
   # A new key is expected only for the same server, once it trusts the CA that has certified the key.
   if [ -e ../key.pem ] && ! cmp -s key.pem ../key.pem &&
     ! { cmp -s ca.pem ../ca.pem && grep -qxF "$(grep '^# Server: ' init.env)" ../init.env; }; then
-    fail "This host has another server's private key, or has missed a step of --replace-ca. To replace its credentials, remove /etc/distrilock/key.pem."
+    fail "This host has another server's private key, or has missed a step of --replace-ca. To add servers, run init in the directory that set up this host. To replace its credentials, remove /etc/distrilock/key.pem."
   fi
-  if [ ! -e ../key.pem ] && grep -Eq '^DISTRILOCK_(ETCD|POSTGRES)' init.env && systemctl -q is-active distrilock; then
-    fail "This host runs another server, whose data the cluster would not have. Back it up, then run: systemctl stop distrilock"
+  # A server that init has not set up is taken to use a directory.
+  store=$(grep -s '^# Store: ' ../init.env || echo '# Store: a single server without etcd')
+  if ! grep -qxF "$store" init.env && systemctl -q is-active distrilock; then
+    fail "This host runs another server, whose data the new store would not have. Back it up, then run: systemctl stop distrilock"
   fi
   start=start
   if grep -q '^DISTRILOCK_ETCD_MANAGED=' init.env; then

@@ -19,13 +19,18 @@ export interface Credentials {
   readonly clients: ReadonlyMap<string, ClientConfig>;
 }
 
-/** Returns a manifest with all Secrets. Throws a UsageError if a client's name does not fit a Secret. */
-export function kubernetesSecrets(release: Release, credentials: Credentials): object {
-  const { ca, certificate, key, accessKeys, clients } = credentials;
+/** Returns a manifest with the Secrets that authenticate the servers, and let them authenticate clients. */
+export function serverSecrets(release: Release, { ca, certificate, key, accessKeys }: Credentials): object {
   const items = [
     secret(release, "tls", { "tls.crt": certificate, "tls.key": key, "ca.crt": ca }),
     secret(release, "access-keys", { "access-keys": accessKeys }),
   ];
+  return { apiVersion: "v1", kind: "List", items };
+}
+
+/** Returns a manifest with each client's Secret. Throws a UsageError if a name does not fit a Secret. */
+export function clientSecrets(release: Release, { ca, clients }: Credentials): object {
+  const items = [];
   for (const [name, client] of clients) {
     if (!/^[a-z0-9-]*[a-z0-9]$/.test(name)) {
       throw new UsageError(`Invalid client "${name}": Kubernetes requires lowercase letters, digits and -.`);
@@ -40,14 +45,9 @@ export function kubernetesSecrets(release: Release, credentials: Credentials): o
   return { apiVersion: "v1", kind: "List", items };
 }
 
-export function kubernetesValues(
-  { name }: Release,
-  { servers, etcd, managedEtcd = false }: Topology,
-): object {
+export function kubernetesValues({ name }: Release, { servers }: Topology): object {
   return {
     replicas: servers.length,
-    managedEtcd,
-    externalEtcd: { endpoints: etcd },
     tls: { existingSecret: `${name}-tls` },
     accessKeys: { existingSecret: `${name}-access-keys` },
   };

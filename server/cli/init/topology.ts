@@ -19,7 +19,7 @@ export interface Topology {
   readonly postgres?: string | undefined;
   /** Whether even a single server runs etcd. */
   readonly managedEtcd?: boolean | undefined;
-  /** The Helm release whose pods are the servers. */
+  /** The Helm release whose pods are the servers. Its values choose the store. */
   readonly kubernetes?: Release | undefined;
 }
 
@@ -29,6 +29,9 @@ export interface Release {
   readonly name: string;
 }
 
+/** The most pods that the chart runs. */
+const REPLICAS_MAX = 5;
+
 /**
  * Applies the options of `init` to the topology of its previous run, if any.
  *
@@ -36,39 +39,55 @@ export interface Release {
  */
 export function updateTopology(previous: Topology | undefined, args: ParsedArgs): Topology {
   const kubernetes = releaseOf(args, previous);
-  const servers = kubernetes
-    ? podHosts(kubernetes, args.integer("replicas", 5) ?? previous?.servers.length ?? 3)
-    : hostsOf(args, "servers") ?? previous?.servers;
+  const aliases = hostsOf(args, "aliases") ?? previous?.aliases ?? [];
+  if (kubernetes) {
+    const replicas = args.integer("replicas", REPLICAS_MAX) ?? previous?.servers.length;
+    if (!replicas) {
+      throw new UsageError(
+        "Option --kubernetes requires --replicas: 2 with PostgreSQL, or 3 with managed etcd.",
+      );
+    }
+    return { servers: podHosts(kubernetes, replicas), aliases, etcd: [], kubernetes };
+  }
+  const servers = hostsOf(args, "servers") ?? previous?.servers;
   if (!servers) {
     throw new UsageError("A new directory requires --servers, such as --servers lock1,lock2,lock3.");
   }
+  const isNewStore = args.has("new-store");
+  const topology = { servers, aliases, ...storeOptionsOf(args, isNewStore ? undefined : previous) };
+  if (isManaged(topology) && servers.length % 2 === 0) {
+    throw new UsageError(
+      `Invalid --servers: ${servers.length} servers tolerate no more failures than ${servers.length - 1}. ` +
+        "Use 1, 3 or 5, or pass --postgres.",
+    );
+  }
+  if (previous && changesStore(previous, topology) && !isNewStore) {
+    throw new UsageError(
+      `Cannot change from ${storeOf(previous)} to ${
+        storeOf(topology)
+      }, because the new store would be empty. ` +
+        'Stop the clients, run "distrilock backup", and then pass --new-store.',
+    );
+  }
+  if (isNewStore && !changesStore(previous, topology)) {
+    throw new UsageError(`Option --new-store requires a change of store, but it is ${storeOf(topology)}.`);
+  }
+  return topology;
+}
+
+type StoreOptions = Pick<Topology, "etcd" | "postgres" | "managedEtcd">;
+
+function storeOptionsOf(args: ParsedArgs, previous: StoreOptions | undefined): StoreOptions {
   const urls = args.text("etcd");
   const etcd = urls === undefined ? previous?.etcd ?? [] : OPTIONS.etcd.form.parse(urls);
   if (!etcd) throw new UsageError(`Invalid --etcd: expected ${OPTIONS.etcd.form.expected}.`);
   const postgres = postgresOf(args) ?? previous?.postgres;
-  if (!postgres && etcd.length === 0 && servers.length % 2 === 0) {
-    const [option, count] = [kubernetes ? "--replicas" : "--servers", servers.length];
-    throw new UsageError(
-      `Invalid ${option}: ${count} servers tolerate no more failures than ${
-        count - 1
-      }. Use 1, 3 or 5, or pass --postgres.`,
-    );
-  }
-  const aliases = hostsOf(args, "aliases") ?? previous?.aliases ?? [];
   const managedEtcd = args.has("managed-etcd") || previous?.managedEtcd;
   if (managedEtcd && etcd.length > 0) throw new UsageError("Cannot combine --etcd with --managed-etcd.");
   if (postgres && (managedEtcd || etcd.length > 0)) {
     throw new UsageError("Cannot combine --postgres with etcd.");
   }
-  if (postgres && kubernetes) throw new UsageError("Cannot combine --postgres with --kubernetes.");
-  const topology = { servers, aliases, etcd, postgres, managedEtcd, kubernetes };
-  if (previous && storeOf(previous) !== storeOf(topology)) {
-    throw new UsageError(
-      `Cannot change from ${storeOf(previous)} to ${storeOf(topology)}. ` +
-        'Use a new directory, and move the data with "distrilock backup" and "distrilock restore".',
-    );
-  }
-  return topology;
+  return { etcd, postgres, managedEtcd };
 }
 
 function postgresOf(args: ParsedArgs): string | undefined {
@@ -96,6 +115,11 @@ export function isManaged({ servers, etcd, postgres, managedEtcd }: Topology): b
   return !postgres && etcd.length === 0 && (servers.length > 1 || managedEtcd === true);
 }
 
+/** Whether the servers move to another kind of store, which does not have their data. */
+export function changesStore(previous: Topology | undefined, topology: Topology): boolean {
+  return previous !== undefined && storeOf(previous) !== storeOf(topology);
+}
+
 function storeOf(topology: Topology): string {
   if (topology.postgres) return "PostgreSQL";
   if (topology.etcd.length > 0) return "an external etcd";
@@ -119,6 +143,14 @@ function releaseOf(args: ParsedArgs, previous: Topology | undefined): Release | 
   }
   if (release && args.text("servers")) {
     throw new UsageError("With --kubernetes, use --replicas instead of --servers.");
+  }
+  const storeOption = ["postgres", "etcd"].find((name) => args.text(name) !== undefined) ??
+    ["managed-etcd", "new-store"].find((name) => args.has(name));
+  if (release && storeOption) {
+    throw new UsageError(
+      `Cannot combine --${storeOption} with --kubernetes. The chart's values choose the store, such as ` +
+        "postgres.existingSecret.",
+    );
   }
   if (!release && args.text("replicas")) throw new UsageError("Option --replicas requires --kubernetes.");
   return release;
@@ -149,11 +181,17 @@ function hostsOf(args: ParsedArgs, option: string): string[] | undefined {
   return hosts;
 }
 
-/** Returns the names in a server's certificate. All pods share one certificate. */
-export function certificateHosts({ servers, aliases, kubernetes }: Topology, server: string): string[] {
-  const { name, namespace } = kubernetes ?? {};
-  const own = name ? [...servers, name, `${name}.${namespace}`, `${name}.${namespace}.svc`] : [server];
-  return [...new Set([...own, ...aliases, "localhost", "127.0.0.1"])];
+/**
+ * Returns the names in a server's certificate. All pods share one certificate, which also names the pods that
+ * may be added, so that it need not reach the others before a new pod starts.
+ */
+export function certificateHosts({ aliases, kubernetes }: Topology, server: string): string[] {
+  const own = kubernetes ? [...podHosts(kubernetes, REPLICAS_MAX), ...serviceHosts(kubernetes)] : [server];
+  return [...new Set([...own, ...aliases, "localhost", "127.0.0.1", "::1"])];
+}
+
+function serviceHosts({ name, namespace }: Release): string[] {
+  return [name, `${name}.${namespace}`, `${name}.${namespace}.svc`];
 }
 
 /** Returns a host as it is written in a URL. */
@@ -164,12 +202,12 @@ export function urlHost(host: string): string {
 /** Returns a server's options as an environment file for systemd. */
 export function serverEnvironment(topology: Topology, server: string): string {
   const { servers, etcd, postgres } = topology;
-  const anyAddress = isIPv6(server) ? "[::]" : "0.0.0.0";
   const lines = [
     '# Generated by "distrilock init". Put your own settings in daemon.env, which overrides this file.',
     `# Server: ${server}`,
-    `DISTRILOCK_ADDRESS=${anyAddress}:13123`,
-    `DISTRILOCK_HTTP_ADDRESS=${anyAddress}:13124`,
+    `# Store: ${storeOf(topology)}`,
+    "DISTRILOCK_ADDRESS=:13123",
+    "DISTRILOCK_HTTP_ADDRESS=:13124",
     "DISTRILOCK_ACCESS_KEYS=/etc/distrilock/access-keys",
     "DISTRILOCK_TLS_CERT=/etc/distrilock/cert.pem",
     "DISTRILOCK_TLS_KEY=/etc/distrilock/key.pem",

@@ -14,6 +14,7 @@
 import { lstatSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type KernelTextCalls, type Libc, readKernelText } from "../../../ffi/libc.ts";
+import { bindAddress } from "../../net/dual_stack.ts";
 import { assert } from "../../runtime/assert.ts";
 import type { Log } from "../../runtime/log.ts";
 import { withErrorContext } from "../../runtime/system_error.ts";
@@ -149,12 +150,13 @@ export async function checkEtcdVersion(): Promise<void> {
  * and another etcd on those ports could be mistaken for it.
  */
 export function checkPorts({ self }: Pick<ManagedCluster, "self">): void {
+  const host = bindAddress(listenHost(self));
   for (const port of [self.port, self.port + 1]) {
     try {
-      Deno.listen({ hostname: listenHost(self), port }).close();
+      Deno.listen({ hostname: host, port }).close();
     } catch (cause) {
       if (!(cause instanceof Error)) throw cause;
-      const where = hostName({ host: listenHost(self), port });
+      const where = hostName({ host, port });
       const advice = cause instanceof Deno.errors.AddrInUse
         ? " If a system etcd service is running, stop it or choose other ports in --etcd-managed."
         : "";

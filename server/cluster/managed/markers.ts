@@ -13,6 +13,8 @@ import { ifExists, syncDirectory } from "../../store/directory/local/files.ts";
 const IS_WITH_DATA = {
   /** An operator has allowed one new cluster. */
   bootstrap: false,
+  /** The cluster has been bootstrapped or recovered, and this daemon has not been able to serve since. */
+  starting: false,
   /** The member has joined, and is not known to vote yet. */
   learner: false,
   /** An operator has requested a recovery. Contains the value of `--tokens-above`, if any. */

@@ -16,6 +16,7 @@
  */
 import type { IncomingMessage } from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";
+import { bindAddress } from "../../net/dual_stack.ts";
 import { assert } from "../../runtime/assert.ts";
 import type { Log } from "../../runtime/log.ts";
 import { isRefused, isSystemError } from "../../runtime/system_error.ts";
@@ -121,6 +122,12 @@ export class Member {
       await member.stop();
       throw error;
     }
+  }
+
+  /** Lets `distrilock cluster bootstrap` and `recover` return, once the daemon can serve clients. */
+  async reportWhenServing(canServe: () => boolean): Promise<void> {
+    while (!canServe()) await sleep(POLL_MS, undefined, { ref: false });
+    this.#markers.remove("starting");
   }
 
   /** Resolves once an operator has requested a recovery, which requires a restart of the daemon. */
@@ -285,6 +292,7 @@ export class Member {
     const isRequested = () => cluster.bootstrap || this.#markers.has("bootstrap");
     if (!directory.hasHistory) directory.clear();
     const isNew = !directory.hasHistory && await mayBootstrap(cluster, { peers, isRequested, ...waiting });
+    if (isNew) this.#markers.write("starting");
     // A request is valid once, or it would let empty disks form a new cluster years later.
     this.#markers.remove("bootstrap");
     if (isNew) return { state: "new", members: bootstrapMembers(cluster) };
@@ -400,6 +408,10 @@ export interface BootstrapOptions extends WaitOptions {
  * If the cluster has ever committed anything, a member without data must not bootstrap or vote as an initial
  * member, because it could contradict its own earlier votes. The hosts therefore wait for each other. Each
  * announces on its peer port that it has no history, until all others have done so or one reports a cluster.
+ *
+ * A host then keeps announcing until every other host has come as far. Hosts can reach each other at
+ * different times, as while DNS caches have a pod's previous address. If the host with the request went
+ * ahead, the others would never learn of the request, and its member would wait for them forever.
  */
 export async function mayBootstrap(
   cluster: ManagedCluster,
@@ -408,13 +420,21 @@ export async function mayBootstrap(
   const ours = bootstrapUrlsOf(cluster);
   /** For how many polls in a row each host's etcd has shown no history. */
   const polls = new Map<string, number>();
-  await using _announcement = announceNoHistory(cluster, ours, isRequested);
+  /** Whether this host has seen the request, together with every other host. */
+  let isReady = false;
+  await using _announcement = announceNoHistory(cluster, () => ({
+    [BOOTSTRAP_HEADER]: ours,
+    [REQUESTED_HEADER]: `${isRequested()}`,
+    [READY_HEADER]: `${isReady}`,
+  }));
   for (;; await sleep(PEER_POLL_MS, undefined, { signal })) {
     const states = await peers.queryOthers();
     const responses = [...states.values()].filter((state): state is PeerState => !(state instanceof Error));
     if (responses.some((state) => state.hasHistory)) return false;
-    const isAllowed = isRequested() || responses.some((state) => state.isBootstrapRequested);
+    const isAllowed: boolean = isReady || isRequested() ||
+      responses.some((state) => state.isBootstrapRequested);
     const silent: string[] = [];
+    const behind: string[] = [];
     for (const [name, state] of states) {
       const isEtcd = !(state instanceof Error) && state.bootstrapUrls === undefined;
       polls.set(name, isEtcd ? (polls.get(name) ?? 0) + 1 : 0);
@@ -424,11 +444,14 @@ export async function mayBootstrap(
         throw new MemberError(
           `Cannot bootstrap a cluster of ${ours}: ${name} is configured with ${state.bootstrapUrls}. Use the same --etcd-managed on all hosts.`,
         );
-      }
+      } else if (!isEtcd && !state.isReadyToBootstrap) behind.push(name);
     }
+    const wasReady = isReady;
+    isReady ||= isAllowed && silent.length === 0;
     if (silent.length > 0) onWait(`${silent.sort().join(", ")}, because this server has no data`);
     else if (!isAllowed) onWait(NO_DATA_ADVICE);
-    else break;
+    else if (behind.length === 0) break;
+    else if (wasReady) onWait(`${behind.sort().join(", ")} to reach all other servers`);
   }
   if (cluster.hosts.length > 1) await sleep(LINGER_MS, undefined, { signal });
   return true;
@@ -439,19 +462,13 @@ function bootstrapUrlsOf(cluster: ManagedCluster): string {
 }
 
 /** Announces on the peer port that this member has no history, until disposed. */
-function announceNoHistory(
-  cluster: ManagedCluster,
-  ours: string,
-  isRequested: () => boolean,
-): AsyncDisposable {
+function announceNoHistory(cluster: ManagedCluster, headers: () => Record<string, string>): AsyncDisposable {
   const { self, tls } = cluster;
-  const [hostname, port] = [listenHost(self), self.port + 1];
+  const [hostname, port] = [bindAddress(listenHost(self)), self.port + 1];
   const abort = new AbortController();
   const respond = ({ url }: Request) =>
     new URL(url).pathname === MEMBERS_PATH
-      ? Response.json([], {
-        headers: { [BOOTSTRAP_HEADER]: ours, [REQUESTED_HEADER]: `${isRequested()}`, connection: "close" },
-      })
+      ? Response.json([], { headers: { ...headers(), connection: "close" } })
       : new Response(null, { status: 404 });
   const options = { hostname, port, signal: abort.signal, onListen() {} };
   const files = tls && { cert: Deno.readTextFileSync(tls.cert), key: Deno.readTextFileSync(tls.key) };
@@ -533,6 +550,8 @@ export const MEMBERS_PATH = "/members";
 const BOOTSTRAP_HEADER = "distrilock-bootstrap";
 /** Sent with the empty list. "true" if an operator has requested a new cluster on that host. */
 const REQUESTED_HEADER = "distrilock-bootstrap-requested";
+/** Sent with the empty list. "true" once that host knows of a request, and has seen that no host has data. */
+const READY_HEADER = "distrilock-bootstrap-ready";
 const CLUSTER_HEADER = "x-etcd-cluster-id";
 const PEER_TIMEOUT_MS = 1_000;
 
@@ -546,6 +565,7 @@ export interface PeerState {
   /** The peer URLs that the peer intends to bootstrap with. Undefined if it already has a cluster. */
   readonly bootstrapUrls: string | undefined;
   readonly isBootstrapRequested: boolean;
+  readonly isReadyToBootstrap: boolean;
 }
 
 /** Reads the state of other hosts. */
@@ -608,5 +628,6 @@ function peerStateOf({ statusCode, headers }: IncomingMessage, body: string): Pe
     clusterId: headers[CLUSTER_HEADER]?.toString(),
     bootstrapUrls: headers[BOOTSTRAP_HEADER]?.toString(),
     isBootstrapRequested: headers[REQUESTED_HEADER] === "true",
+    isReadyToBootstrap: headers[READY_HEADER] === "true",
   };
 }

@@ -14,6 +14,7 @@ import {
   memberArguments,
   MemberError,
 } from "../../config/managed_cluster.ts";
+import { bindAddress } from "../../net/dual_stack.ts";
 import { assert } from "../../runtime/assert.ts";
 import { SYSTEM_CLOCK } from "../../runtime/clock.ts";
 import type { Log } from "../../runtime/log.ts";
@@ -78,6 +79,7 @@ export async function recoverIfRequested(
   } finally {
     await process.stop();
   }
+  markers.write("starting");
   markers.write("recovered", report);
   markers.remove("recovering");
   log.warn("etcd.recovered", { finding: report });
@@ -104,6 +106,6 @@ async function untilAlone(config: Config, process: EtcdProcess): Promise<void> {
 }
 
 function freePort({ self }: ManagedCluster): number {
-  using listener = Deno.listen({ hostname: listenHost(self), port: 0 });
+  using listener = Deno.listen({ hostname: bindAddress(listenHost(self)), port: 0 });
   return listener.addr.port;
 }

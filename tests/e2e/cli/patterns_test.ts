@@ -2,6 +2,7 @@
 import { deepEqual, doesNotMatch, equal, match, ok } from "node:assert/strict";
 import { type Client, connect } from "../../../client/mod.ts";
 import { openHistory } from "../../../server/history/open.ts";
+import { testAccessKey } from "../../support/daemon/access_keys.ts";
 import { commandArgv, runCommand, startCommand } from "../../support/daemon/command.ts";
 import { startDaemon } from "../../support/daemon/daemon.ts";
 import { eventually } from "../../support/eventually.ts";
@@ -109,4 +110,15 @@ Deno.test("break asks on a terminal, and spares holders that came after the prev
   await client.close();
   await terminal.type("y\n");
   await shows(/Broke 0 of 2 locks\.[^]*exit 1/);
+});
+
+Deno.test("break, which connects twice, takes its access key from a pipe", async () => {
+  await using daemon = await startDaemon({ accessKeys: { operator: "read,acquire,break:*" } });
+  const accessKey = testAccessKey("operator");
+  await using holder = await connect(daemon.url, { accessKey });
+  await holder.acquire("a");
+  const args = ["break", "a", "--yes", "--reason=test", "--access-key-file=/dev/stdin"];
+  await using command = startCommand(daemon.url, args);
+  await command.feed(accessKey);
+  equal((await command.status).code, 0, command.errors);
 });

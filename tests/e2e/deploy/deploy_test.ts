@@ -213,7 +213,7 @@ Deno.test("the Compose files reference existing services, volumes, images and fl
         const expected = { POSTGRES_USER: user, POSTGRES_PASSWORD: password, POSTGRES_DB: database };
         deepEqual(services[server!.host]?.environment, expected);
       } else equal(directory, IMAGE_VOLUME);
-      deepEqual([command[0], address, insecure], ["serve", { host: "0.0.0.0", port: 13_123 }, true]);
+      deepEqual([command[0], address, insecure], ["serve", { host: "*", port: 13_123 }, true]);
     }
   }
   deepEqual(Object.keys(yaml<Compose>("deploy/compose/cluster.yml").services).length, 5);

@@ -101,3 +101,22 @@ Deno.test(
     ok(specOf("PrometheusRule").groups[0].rules.length > 0);
   },
 );
+
+Deno.test(
+  "without a cluster, a hook guards etcd's quorum, and the selector the database",
+  { ignore },
+  async () => {
+    const find = async (wanted: string, values: object) =>
+      (await resources({ ...SUPPLIED, ...values })).find(({ kind }) => kind === wanted);
+    const { metadata, spec } = await find("Job", OPTIONAL);
+    equal(metadata.annotations["helm.sh/hook"], "pre-rollback,pre-upgrade");
+    equal(
+      spec.template.spec.serviceAccountName,
+      undefined,
+      "the account does not exist before the first sync",
+    );
+    const selector = async (existingSecret: string) =>
+      (await find("StatefulSet", { postgres: { existingSecret } })).spec.selector;
+    notDeepEqual(await selector("one"), await selector("other"));
+  },
+);

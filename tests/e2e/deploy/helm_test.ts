@@ -1,29 +1,17 @@
-// Installs the Helm chart on a real kube-apiserver. There is no kubelet, so test machines stand in for pods.
-import { deepEqual, equal, match, notEqual, ok } from "node:assert/strict";
+// Installs the Helm chart on a real kube-apiserver. No pod runs here: `tests/kubernetes/` needs a cluster.
+import { deepEqual, equal, match, notDeepEqual, notEqual, ok } from "node:assert/strict";
 import { X509Certificate } from "node:crypto";
 import { SOFTWARE_VERSION } from "../../../client/protocol/version.ts";
 import { type Config, readConfig } from "../../../server/config/config.ts";
-import { parseAccessKeys } from "../../../server/auth/access_keys.ts";
+import { accessKeyDigest, parseAccessKeys } from "../../../server/auth/access_keys.ts";
 import { runCommand } from "../../support/daemon/command.ts";
-import { temporaryDirectory } from "../../support/daemon/daemon.ts";
-import { eventually } from "../../support/eventually.ts";
-import { commandsOf } from "../../support/guides.ts";
-import {
-  ApiServer,
-  HAS_KUBERNETES,
-  mountScript,
-  podEnvironment,
-  SimulatedPod,
-} from "../../support/kubernetes.ts";
-import { holdCommand, Machines, NO_MACHINES } from "../../support/machines.ts";
+import { ApiServer, HAS_KUBERNETES } from "../../support/kubernetes.ts";
 
 const ignore = !HAS_KUBERNETES;
 const CHART = "deploy/helm/distrilock";
-const UPGRADE = `helm upgrade distrilock ${CHART} --set image.repository=registry.example.com/distrilock`;
+const INSTALL = `helm install distrilock ${CHART}`;
+const UPGRADE = `helm upgrade distrilock ${CHART}`;
 const POD_HOSTS = [0, 1, 2].map((index) => `distrilock-${index}.distrilock-pods.default.svc`);
-const GUIDE = commandsOf("deployment/kubernetes", "Kubernetes");
-const INSTALL = GUIDE.find((block) => block.startsWith("helm install"))!.replace(/oci:\S+/, CHART);
-const [BOOTSTRAP = "", CHECK = ""] = GUIDE.filter((block) => block.includes("kubectl"));
 
 /** Stands in for the Prometheus Operator's definition, and accepts any fields. */
 const SERVICE_MONITOR_CRD = `
@@ -44,15 +32,19 @@ spec:
 async function admit(api: ApiServer, name: string): Promise<Config> {
   const set = await api.statefulSet(name);
   const spec = set.spec!.template.spec!;
-  spec.volumes!.push({ name: "data", persistentVolumeClaim: { claimName: "data" } });
+  if (set.spec!.volumeClaimTemplates) {
+    spec.volumes!.push({ name: "data", persistentVolumeClaim: { claimName: "data" } });
+  }
   const pod = { apiVersion: "v1", kind: "Pod", metadata: { name }, spec };
   await api.must("kubectl create --dry-run=server --warnings-as-errors -f -", JSON.stringify(pod));
   for (const { secret } of spec.volumes!) {
-    if (secret && !secret.optional) await api.secret(secret.secretName!);
+    if (!secret || secret.optional) continue;
+    const files = await api.secret(secret.secretName!);
+    for (const { key } of secret.items ?? []) ok(key in files, `${secret.secretName} has ${key}`);
   }
   const { image, args } = spec.containers[0]!;
   ok(image!.endsWith(`:${SOFTWARE_VERSION}`), image);
-  const variables = podEnvironment(set, `${name}-0`, "10.1.2.3");
+  const variables = await api.podEnvironment(set, `${name}-0`, "10.1.2.3");
   const config = readConfig(args!.slice(1), (variable) => variables.get(variable), () => "");
   ok(spec.terminationGracePeriodSeconds! * 1_000 > config.limits.drainTimeoutMs + 10_000);
   return config;
@@ -102,7 +94,10 @@ Deno.test("the chart installs and upgrades under the restricted profile", { igno
 
   await test.step("invalid values and a change of store are refused", async () => {
     const refusals = {
-      "replicas=1": /Cannot change the store from managed-etcd to directory/,
+      "replicas=1": /Cannot go from 3 replicas to 1: etcd .* lose its quorum. .* distrilock backup/,
+      "replicas=1,managedEtcd=true": /Cannot go from 3 replicas to 1/,
+      "postgres.existingSecret=db": /Cannot change the store from managed-etcd to postgres/,
+      "postgres.losslessFailover=true": /require postgres.existingSecret/,
       "replicas=2": /Two replicas/,
       "replicaCount=3": /replicaCount/,
       "clients.app=everything": /clients.app/,
@@ -153,6 +148,10 @@ Deno.test("the chart accepts other stores and supplied credentials", { ignore },
       "other/",
     ]);
     equal(await api.must("kubectl get secrets -l app.kubernetes.io/instance=own -o name"), "");
+    const move = (endpoints: string) =>
+      api.run(`helm upgrade own ${CHART} --reuse-values --set 'externalEtcd.endpoints={${endpoints}}'`);
+    match((await move("https://etcd2:2379")).errors, /Cannot roll out another database/);
+    equal((await move("https://etcd1:2379,https://etcd2:2379")).code, 0);
   });
 
   await test.step("five replicas get their Secrets from init, and all optional resources are valid", async () => {
@@ -167,7 +166,7 @@ Deno.test("the chart accepts other stores and supplied credentials", { ignore },
       extraVolumeMounts: [{ name: "audit", mountPath: "/audit" }],
     };
     await api.must(
-      `kubectl apply --server-side -f ${secrets}/kubernetes/secrets.json
+      `kubectl apply --server-side -f ${secrets}/kubernetes/servers.json -f ${secrets}/kubernetes/clients.json
       helm install five ${CHART} -f ${secrets}/kubernetes/values.json -f -
       kubectl create job backup --from cronjob/five-distrilock-backup --warnings-as-errors`,
       JSON.stringify(values),
@@ -176,67 +175,142 @@ Deno.test("the chart accepts other stores and supplied credentials", { ignore },
     const certificate = new X509Certificate((await api.secret("five-distrilock-tls"))["tls.crt"]!);
     deepEqual([etcdManaged?.filter(({ host }) => certificate.checkHost(host)).length, bootstrap], [5, false]);
     ok((await api.secret("five-distrilock-client-status"))["client.json"]);
+
+    const upgrade = async (values: string) =>
+      (await api.run(`helm upgrade five ${CHART} --reuse-values --set ${values}`)).errors;
+    match(await upgrade("replicas=3"), /from 5 replicas to 3.*kubectl -n default scale .* cluster remove/);
+    match(await upgrade("accessKeys.existingSecret="), /this release has not generated it/);
   });
 });
 
-Deno.test("the chart's pods serve, load changed Secrets, and may lose one volume of three", {
-  ignore: ignore || NO_MACHINES !== undefined,
-}, async () => {
+Deno.test("the chart accepts the Secrets of PostgreSQL's operators", { ignore }, async (test) => {
   await using api = new ApiServer();
   await api.start();
-  await api.must(`${INSTALL}\nhelm install one ${CHART} --set replicas=1`);
-  using directory = temporaryDirectory();
-  const singleHost = "one-distrilock.default.svc";
-  const hosts = [singleHost, ...POD_HOSTS, "app", "billing"];
-  await using machines = new Machines(directory.path, [], hosts);
-  await machines.installBinary(hosts);
-  const set = await api.statefulSet("distrilock");
-  const three = POD_HOSTS.map((host) => new SimulatedPod(machines, host, set));
-  const single = new SimulatedPod(machines, singleHost, await api.statefulSet("one-distrilock"));
-  for (const pod of [single, ...three]) {
-    await pod.mountSecrets(api);
-    await pod.startEmpty();
-  }
-  await three[0]!.exec(BOOTSTRAP.replace("kubectl exec distrilock-0 -- ", ""));
-  for (const pod of [single, ...three]) await pod.ready();
-  const mountClient = async (host: string, secret: string) =>
-    await machines.must(`ssh root@${host} '${mountScript("/etc/distrilock", await api.secret(secret))}'`);
-
-  await mountClient("app", "one-distrilock-client-app");
-  equal(await machines.must("ssh root@app distrilock lock job -- echo alone"), "alone\n");
-  equal(await single.exec("sed -n /warn/p /tmp/log"), "");
-  await three[0]!.exec(CHECK.replace("kubectl exec distrilock-0 -- ", ""));
-
-  await mountClient("app", "distrilock-client-app");
-  const job = machines.run(`ssh root@app '${holdCommand("job")}'`);
-  await eventually(
-    "the job runs",
-    async () => (await machines.run("ssh root@app test -e /tmp/begun")).code === 0,
-    60_000,
-  );
-  const expectBusy = async () => {
-    const { code, errors } = await machines.run("ssh root@billing distrilock lock job --wait 5s -- true");
-    equal(code, 75, errors);
+  const uri = "postgresql://app:secret@db-rw.default:5432/app";
+  await api.must(`kubectl create secret generic both --from-literal uri=${uri} --from-literal password=secret
+    kubectl create secret generic uri --from-literal uri=${uri}
+    kubectl create secret generic password --from-literal password=secret
+    kubectl create secret generic ca --from-literal ca.crt=public --from-literal ca.key=private`);
+  const install = async (release: string, values: string) => {
+    await api.must(`helm install ${release} ${CHART} --set ${values}`);
+    return await admit(api, `${release}-distrilock`);
   };
 
-  const before = await api.secret("distrilock-tls");
-  await api.must(`kubectl delete secret distrilock-tls; ${UPGRADE} --set 'clients.billing=acquire:*'`);
-  notEqual((await api.secret("distrilock-tls"))["tls.crt"], before["tls.crt"]);
-  for (const pod of three) {
-    await pod.mountSecrets(api);
-    const reloads = async () => (await pod.exec("cat /tmp/log")).match(/"daemon.reloaded"/g)?.length;
-    await eventually("the certificate and the keys are loaded", async () => await reloads() === 2);
-  }
-  await mountClient("billing", "distrilock-client-billing");
-  await expectBusy();
+  await test.step("with a URL and a password, there are two replicas without claims", async () => {
+    const values = "postgres.existingSecret=both,postgres.caSecret=ca,postgres.losslessFailover=true";
+    const config = await install("a", values);
+    deepEqual(
+      [
+        config.postgres,
+        config.postgresPasswordFile,
+        config.postgresLosslessFailover,
+        config.peerAddress?.host,
+      ],
+      [uri, "/run/secrets/postgres/password", true, "10.1.2.3"],
+    );
+    equal(config.postgresSettings?.sslMode, "verify-full");
+    const { replicas, volumeClaimTemplates, template } = (await api.statefulSet("a-distrilock")).spec!;
+    deepEqual([replicas, volumeClaimTemplates], [2, undefined]);
+    const mounted = template.spec!.volumes!.find(({ secret }) => secret?.secretName === "ca")!.secret!.items;
+    deepEqual(mounted?.map(({ key }) => key), ["ca.crt"]);
+  });
 
-  for (const pod of three) {
-    await pod.startEmpty();
-    await pod.ready();
-    await expectBusy();
+  await test.step("either of the two is enough", async () => {
+    const config = await install("b", "postgres.existingSecret=uri,storage.keepHistory=true");
+    deepEqual([config.postgresPasswordFile, config.postgresLosslessFailover], [null, false]);
+    equal((await api.statefulSet("b-distrilock")).spec!.volumeClaimTemplates?.length, 1);
+    const url = "postgres://app@db/locks";
+    equal((await install("c", `postgres.existingSecret=password,postgres.url=${url}`)).postgres, url);
+  });
+
+  await test.step("an unusable Secret, and a change of the database, are refused", async () => {
+    const refusals = {
+      [`install d ${CHART} --set postgres.existingSecret=password`]: /has no key "uri", only password/,
+      [`install d ${CHART} --set postgres.existingSecret=uri,postgres.url=${uri}`]: /would show its password/,
+      [`upgrade a ${CHART}`]: /Cannot change the store from postgres to managed-etcd.*--reuse-values/,
+      [`upgrade a ${CHART} --set postgres.existingSecret=uri`]: /Cannot roll out another database/,
+      [`upgrade c ${CHART} --reuse-values --set postgres.url=postgres://app@db/other`]: /another database/,
+      [`upgrade a ${CHART} --reuse-values --set storage.keepHistory=true`]: /keepHistory in place/,
+    };
+    for (const [command, message] of Object.entries(refusals)) {
+      match((await api.run(`helm ${command}`)).errors, message);
+    }
+    await api.must(`helm upgrade a ${CHART} --reuse-values --set replicas=1`);
+  });
+});
+
+/** Whether the servers' Secret has a key. */
+async function accepts(api: ApiServer, accessKey: string): Promise<boolean> {
+  const entries = parseAccessKeys((await api.secret("distrilock-access-keys"))["access-keys"]!);
+  return entries.some(({ digest }) => digest?.equals(accessKeyDigest(accessKey)));
+}
+
+Deno.test("generated credentials are replaced in an order that refuses no client", { ignore }, async () => {
+  await using api = new ApiServer();
+  await api.start();
+  await api.must(INSTALL);
+  const rotate = (step: string, more = "") =>
+    api.run(`${UPGRADE} --set 'rotation.step=${step},rotation.clients={app},rotation.ca=true${more}'`);
+  const letTimePass = () =>
+    api.must(`kubectl patch secret distrilock-rotation -p '{"stringData":{"time":"0"}}'`);
+  const read = async () => {
+    const { accessKey, ca } = JSON.parse((await api.secret("distrilock-client-app"))["client.json"]!);
+    const cas: X509Certificate[] = ca.split(/(?=-----BEGIN)/).map((pem: string) => new X509Certificate(pem));
+    const certificate = new X509Certificate((await api.secret("distrilock-tls"))["tls.crt"]!);
+    const trusts = (server: X509Certificate) => cas.some(({ publicKey }) => server.verify(publicKey));
+    const restartedFor = (await api.statefulSet("distrilock")).spec!.template.metadata!.annotations;
+    return { accessKey, certificate, trusts, restartedFor };
+  };
+  match((await rotate("switch")).errors, /the next step is trust/);
+  match((await rotate("trust", ",rotation.clients={other}")).errors, /no such client/);
+
+  const first = await read();
+  const adminKey = (await api.secret("distrilock-client-admin"))["access-key"]!;
+  let previous = first;
+  for (const [step, next] of [["trust", "switch"], ["switch", "retire"], ["retire"]]) {
+    const acceptedBefore = (await api.secret("distrilock-access-keys"))["access-keys"]!;
+    equal((await rotate(step!)).errors, "");
+    const current = await read();
+    // For a while, any pod may have the previous Secrets or the current ones.
+    ok(acceptedBefore.includes(accessKeyDigest(current.accessKey).toString("hex")), step);
+    ok(await accepts(api, previous.accessKey) && await accepts(api, adminKey), step);
+    ok(previous.trusts(current.certificate) && current.trusts(previous.certificate), step);
+    notDeepEqual(current.restartedFor, previous.restartedFor, "etcd loads its CAs again");
+    equal((await rotate(step!)).errors, "");
+    deepEqual(JSON.stringify(await read()), JSON.stringify(current), "a repeated step changes nothing");
+    previous = current;
+    if (!next) break;
+    match((await rotate(next)).errors, /Try again in \d+ s/);
+    await letTimePass();
+    match((await rotate(next, ",rotation.ca=false")).errors, /Finish the current rotation/);
   }
-  await machines.must("ssh root@app touch /tmp/end");
-  const { code, errors } = await job;
-  equal(code, 0, errors);
-  await machines.must("ssh root@billing distrilock lock job -- true");
+
+  // There are no nodes to run the hook that checks the quorum.
+  await api.must(`helm rollback distrilock 1 --no-hooks\n${UPGRADE}`);
+  const last = await read();
+  deepEqual([await accepts(api, first.accessKey), last.trusts(first.certificate)], [false, false]);
+  equal(last.accessKey, previous.accessKey);
+});
+
+Deno.test("a revoked key stays revoked through a rollback", { ignore }, async () => {
+  await using api = new ApiServer();
+  await api.start();
+  await api.must(`${INSTALL} --set replicas=1 --set 'clients.billing=read:*'`);
+  const keyOf = async (client: string) => (await api.secret(`distrilock-client-${client}`))["access-key"]!;
+  const revoked = [await keyOf("app"), await keyOf("billing")];
+  await api.must(`kubectl delete secret distrilock-client-app\n${UPGRADE} --set replicas=1`);
+  // The upgrade brings back the client "billing", whose Secret still exists.
+  for (const command of ["helm rollback distrilock 1", `${UPGRADE} --reuse-values`]) {
+    await api.must(command);
+    for (const accessKey of revoked) equal(await accepts(api, accessKey), false, command);
+  }
+  ok(await accepts(api, await keyOf("app")) && await accepts(api, await keyOf("billing")));
+
+  const certificate = async () => (await api.secret("distrilock-tls"))["tls.crt"]!;
+  const before = await certificate();
+  await api.must(`kubectl delete secret distrilock-tls\n${UPGRADE} --reuse-values`);
+  notEqual(await certificate(), before);
+  await api.must(`${UPGRADE} --reuse-values --set 'tls.aliases={locks.example,10.0.0.1,fd00::1}'`);
+  const renewed = new X509Certificate(await certificate());
+  ok(renewed.checkHost("locks.example") && ["10.0.0.1", "fd00::1", "::1"].every((ip) => renewed.checkIP(ip)));
 });

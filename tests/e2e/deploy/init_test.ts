@@ -246,6 +246,9 @@ Deno.test("init changes nothing when it refuses its input", async () => {
     [[`${path}/new`, "--servers=../a"], /expected a host name/],
     [[`${path}/clients`, "--servers=a"], /not empty/],
     [[path, "--servers=a,b,c"], /Cannot change from a single server/],
+    [[path, "--new-store"], /requires a change of store/],
+    [[`${path}/new`, "--kubernetes=infra/locks"], /requires --replicas/],
+    [[`${path}/new`, "--kubernetes=infra/locks", "--postgres=postgres://u@h/d"], /postgres.existingSecret/],
     [[path, "--clients=other,app"], /"app" already exists/],
     [[path, "--clients=../other"], /Invalid --clients/],
     [[path, "--clients=other", "--allow=write:*"], /unknown permission/],
@@ -368,4 +371,24 @@ Deno.test("init sets up two servers on PostgreSQL, and can change the URL but no
   ) {
     equal((await runCommand("", ["init", path, option])).code, 64, option);
   }
+});
+
+Deno.test("on Kubernetes, init has the servers restarted with a new key or CA before the clients get it", async () => {
+  using directory = temporaryDirectory();
+  const { path } = directory;
+  await init(path, "--kubernetes=infra/distrilock", "--replicas=2", "--clients=app");
+  const commands = async (option: string) =>
+    (await init(path, option)).replaceAll(`${path}/kubernetes/`, "").match(/(?<=^ {2})\S.*/gm);
+  const servers = [
+    "kubectl apply --server-side -f servers.json",
+    "kubectl -n infra rollout restart statefulset distrilock",
+    "kubectl -n infra rollout status statefulset distrilock",
+  ];
+  const clients = ["kubectl apply --server-side -f clients.json", "sleep 120"];
+  deepEqual(await commands("--new-key=app"), [...servers, ...clients]);
+  deepEqual(await commands("--revoke-old-keys=app"), servers);
+  deepEqual(await commands("--replace-ca=trust"), [...servers, ...clients]);
+  deepEqual(await commands("--replace-ca=switch"), servers);
+  deepEqual(await commands("--replicas=3"), [...clients, "values.json"], "the certificate names the new pod");
+  doesNotMatch(filesIn(path)["kubernetes/servers.json"]!, /client-/);
 });

@@ -32,10 +32,7 @@ Deno.test({
   async fn() {
     using directory = temporaryDirectory();
     await using machines = new Machines(directory.path, ["one"]);
-    await machines.up("one");
-    await machines.must(
-      `${commandsOf("installation", "Build the binary")}\nscp -r dist deploy root@one:/root`,
-    );
+    await machines.installPackage(["one"]);
     const [install, tryIt] = commandsOf("deployment/single-server", "Run with systemd");
     await machines.must(`ssh root@one 'set -e\n${install}'`);
     equal(await machines.must(`ssh root@one '${tryIt}'`), "alone\n");
@@ -55,7 +52,7 @@ async function untilExit(machines: Machines, script: string, code = 0): Promise<
 Deno.test("one daemon for several hosts", { ignore }, async (test) => {
   using directory = temporaryDirectory();
   await using machines = new Machines(directory.path, ["lock1"], HOSTS);
-  await machines.installBinary();
+  await machines.installPackage(["lock1", ...HOSTS]);
   const run = (...commands: readonly string[]) => machines.must(commands.join("\n"));
   const [install = "", tryIt = ""] = commandsOf("deployment/single-server", "Serve other hosts");
   await run(install);
@@ -137,7 +134,7 @@ Deno.test("two daemons use an existing etcd, and can be upgraded", {
     `distrilock once try --every 1d --client-config secrets/clients/app1.json --server distrilocks://${host} -- echo ran`;
   equal(await run(once("lock1")), "ran\n");
   match(
-    await run("daemon=lock1", ...commandsOf("deployment/upgrades", "Upgrades and restarts")),
+    await run("host=lock1", ...commandsOf("deployment/upgrades", "Upgrades and restarts")),
     new RegExp(SOFTWARE_VERSION),
   );
   equal(await run(once("lock2")), "");
@@ -149,7 +146,7 @@ Deno.test("three daemons: a job keeps its lock when one host dies and is replace
 }, async () => {
   using directory = temporaryDirectory();
   await using machines = new Machines(directory.path, ["lock1", "lock2", "lock3", "lock4"], ["app1"]);
-  await machines.installBinary(["lock4"]);
+  await machines.installPackage(["lock1", "lock2", "lock3", "lock4", "app1"]);
   const [packages = "", setUp = ""] = commandsOf("deployment/high-availability", "Deploy three servers");
   ok(setUp.split("\n").length <= 10, "the setup takes at most ten commands");
   match(await machines.must(`${packages}\n${setUp}`), /^alone$/m);
@@ -170,5 +167,36 @@ Deno.test("three daemons: a job keeps its lock when one host dies and is replace
   equal(code, 0, errors);
   await machines.must(
     "distrilock lock job --client-config secrets/clients/app1.json --server distrilocks://lock4 -- true",
+  );
+});
+
+Deno.test("on IPv6 alone, one server grows into three on the same host", {
+  ignore: ignore || NO_ETCD !== undefined,
+}, async () => {
+  using directory = temporaryDirectory();
+  const servers = ["lock1", "lock2", "lock3"];
+  await using machines = new Machines(directory.path, servers, HOSTS, { isIpv6: true });
+  await machines.installBinary([...servers, ...HOSTS]);
+  const [install = "", tryIt = ""] = commandsOf("deployment/single-server", "Serve other hosts");
+  match(await machines.must(`{ ${install}\n} >&2\n${tryIt}`), ONE_HOST);
+  await machines.must("ssh root@app1 distrilock value cursor 42");
+  const takeToken = "ssh root@app1 distrilock lock job --wait 10s -- printenv DISTRILOCK_TOKEN";
+  const token = Number(await machines.must(takeToken));
+
+  const early = await machines.run(`cp -r secrets early
+    distrilock init early --servers lock1,lock2,lock3 --new-store
+    ssh root@lock1 timeout 10 sh <early/servers/lock1/install.sh`);
+  match(early.errors, /Back it up/);
+
+  // The restore comes straight after the bootstrap.
+  await machines.must(commandsOf("deployment/backup", "Change stores")[0]!);
+  ok(Number(await machines.must(takeToken)) > token);
+  await untilExit(machines, "ssh root@lock3 distrilock status --check");
+  for (const server of servers) {
+    const options = `--client-config /etc/distrilock/client.json --server distrilocks://${server}`;
+    equal(await machines.must(`ssh root@app2 distrilock value cursor ${options}`), "42\n");
+  }
+  await machines.must(
+    "ssh root@lock1 'distrilock status --client-config .config/distrilock/client.json --server distrilocks://[::1]'",
   );
 });

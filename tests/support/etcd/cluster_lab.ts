@@ -27,7 +27,7 @@ export class ClusterLab extends Lab {
   }
 
   async start(): Promise<void> {
-    await this.machines.installBinary();
+    await this.machines.installBinary([...SERVERS, "app1"]);
     // The recommended version of etcd takes precedence over Debian's.
     for (const name of SERVERS) {
       await this.machines.must(`scp "$(command -v etcd)" root@${name}:/usr/local/bin/`);

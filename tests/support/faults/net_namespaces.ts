@@ -120,11 +120,16 @@ export class NetNamespaces implements Disposable {
   readonly #network: string;
   readonly #taps: string[] = [];
 
-  constructor(count: number) {
+  /** With `isIpv6`, the hosts have no IPv4 address, and {@link addTap} cannot be used. */
+  constructor(count: number, { isIpv6 = false } = {}) {
     // Interface names are limited to 15 characters. Parallel test files share the pid, but no variables.
     const mark = this.#mark = `${Deno.pid.toString(36)}x${randomInt(100, 1_000)}`;
     const [half = 0, net = 0] = crypto.getRandomValues(new Uint8Array(2));
     const network = this.#network = `10.${192 + half % 32}.${net}`;
+    const addressOf = (number: number) =>
+      isIpv6 ? `fd5c:${half + 1}:${net + 1}::${number}` : `${network}.${number}`;
+    // Duplicate address detection would keep an IPv6 address unusable for a second.
+    const prefix = isIpv6 ? "/64 nodad" : "/24";
     removeOrphans();
     // Without an address of its own, the bridge would take one from its ports, and change it when more join.
     mustIp(`link add dls${mark} address 02:00:00:00:00:02 type bridge`);
@@ -132,16 +137,16 @@ export class NetNamespaces implements Disposable {
     // The spare port keeps the bridge's carrier up while all hosts are cut off.
     mustIp(`link add dls${mark}s master dls${mark} up type veth peer name dls${mark}p`);
     mustIp(`link set dls${mark}p arp off up`);
-    mustIp(`addr add ${network}.1/24 dev dls${mark}`);
+    mustIp(`addr add ${addressOf(1)}${prefix} dev dls${mark}`);
     mustIp(`link set dls${mark} up`);
     this.all = Array.from({ length: count }, (_, index) => {
-      const [name, link, host] = [`dls-${mark}-${index}`, `dls${mark}${index}`, `${network}.${index + 2}`];
+      const [name, link, host] = [`dls-${mark}-${index}`, `dls${mark}${index}`, addressOf(index + 2)];
       mustIp(`netns add ${name}`);
       mustIp(`-n ${name} link set lo up`);
       mustIp(`link add ${link} type veth peer name net netns ${name}`);
       mustIp(`link set ${link} master dls${mark}`);
       mustIp(`link set ${link} up`);
-      mustIp(`-n ${name} addr add ${host}/24 dev net`);
+      mustIp(`-n ${name} addr add ${host}${prefix} dev net`);
       mustIp(`-n ${name} link set net up`);
       mustIp(`-n ${name} ${keepNeighbours("net")}`);
       return { ...portOf(`dls${mark}`, link, host), through: ["ip", "netns", "exec", name] };

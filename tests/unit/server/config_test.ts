@@ -235,6 +235,7 @@ const ADDRESSES: readonly [text: string, host: string, port: number][] = [
   ["127.255.255.254:65535", "127.255.255.254", 65_535],
   ["[fe80::1%eth0]:1", "fe80::1%eth0", 1],
   ["0.0.0.0:1", "0.0.0.0", 1],
+  [":1", "*", 1],
   ["lock-1.example_x.org:1", "lock-1.example_x.org", 1],
 ];
 
@@ -322,7 +323,7 @@ Deno.test("configOptions has every flag, with its default", () => {
 
 type Refused = readonly [name: string, sources: Sources, message: string];
 
-const WRONG_ADDRESS = "expected HOST:PORT, [IPV6]:PORT or off.";
+const WRONG_ADDRESS = "expected HOST:PORT, [IPV6]:PORT, :PORT for all interfaces, or off.";
 const WRONG_COUNT = "expected an integer from 1 to 2147483647.";
 const WRONG_DURATION = "expected a duration such as 30, 500ms, 30s, 5m or 1h30m, from 0ms to 2147483647ms.";
 
@@ -333,7 +334,9 @@ const REQUIRES_PASSWORD = "Option --etcd-user requires --etcd-password-file.";
 
 const WRONG_ADDRESSES = [
   "13123",
-  ":13123",
+  ":",
+  ":65536",
+  "*:1",
   "127.0.0.1",
   "127.0.0.1:",
   "127.0.0.1:65536",
@@ -527,6 +530,7 @@ Deno.test("readConfig reports an unreadable config file with its cause", () => {
 Deno.test("a non-loopback address requires --access-keys or --insecure", async (t) => {
   const nonLoopback = [
     "0.0.0.0:1",
+    ":1",
     "[::]:1",
     "10.0.0.1:1",
     "128.0.0.1:1",

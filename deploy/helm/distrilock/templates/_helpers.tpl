@@ -13,9 +13,9 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- merge (include "distrilock.selector" . | fromYaml) .Values.commonLabels | toYaml -}}
 {{- end -}}
 
-{{/* These must differ from the servers' labels, or the Services would select the backup pods. */}}
-{{- define "distrilock.backupLabels" -}}
-app.kubernetes.io/name: distrilock-backup
+{{/* These must differ from the servers' labels, or the Services would select the jobs' pods. */}}
+{{- define "distrilock.jobLabels" -}}
+app.kubernetes.io/name: distrilock-job
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end -}}
 
@@ -24,7 +24,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- with .Values.image.digest }}@{{ . }}{{ end }}
 {{- end -}}
 
-{{/* The fields of a pod's spec that the servers and the backup job share. */}}
+{{/* The fields of a pod's spec that the servers and the jobs share. */}}
 {{- define "distrilock.podSettings" -}}
 automountServiceAccountToken: false
 # Service links would add DISTRILOCK_* variables, which the server reads as options.
@@ -45,16 +45,56 @@ imagePullSecrets: {{ toJson . }}
 securityContext: {{ merge (deepCopy (.Values.podSecurityContext | default dict)) $group | toJson }}
 {{- end -}}
 
+{{- define "distrilock.jobPodMetadata" -}}
+labels: {{- merge (include "distrilock.jobLabels" . | fromYaml) .Values.podLabels .Values.commonLabels | toYaml | nindent 2 }}
+annotations: {{ toJson .Values.podAnnotations }}
+{{- end -}}
+
+{{- define "distrilock.replicas" -}}
+{{- $hasDatabase := or .Values.postgres.existingSecret .Values.externalEtcd.endpoints -}}
+{{- .Values.replicas | default (ternary 3 2 (empty $hasDatabase)) | int -}}
+{{- end -}}
+
 {{- define "distrilock.store" -}}
-{{- if .Values.externalEtcd.endpoints -}}
+{{- $replicas := include "distrilock.replicas" . | int -}}
+{{- $postgres := .Values.postgres -}}
+{{- if $postgres.existingSecret -}}
+{{- if or .Values.externalEtcd.endpoints .Values.managedEtcd -}}
+{{- fail "Cannot combine postgres.existingSecret with externalEtcd or managedEtcd." -}}
+{{- end -}}
+postgres
+{{- else if or $postgres.url $postgres.caSecret $postgres.losslessFailover -}}
+{{- fail "The values under postgres require postgres.existingSecret, the Secret with the database's URL or password." -}}
+{{- else if .Values.externalEtcd.endpoints -}}
 external-etcd
-{{- else if or (has (int .Values.replicas) (list 3 5)) (and .Values.managedEtcd (eq (int .Values.replicas) 1)) -}}
+{{- else if or (has $replicas (list 3 5)) (and .Values.managedEtcd (eq $replicas 1)) -}}
 managed-etcd
-{{- else if eq (int .Values.replicas) 1 -}}
+{{- else if eq $replicas 1 -}}
 directory
 {{- else -}}
-{{- fail "Two replicas tolerate no failure, and four no more than three. Set replicas to 1, 3 or 5, or set externalEtcd.endpoints." -}}
+{{- fail "Two replicas of etcd tolerate no failure, and four no more than three. Set replicas to 1, 3 or 5, or set postgres.existingSecret." -}}
 {{- end -}}
+{{- end -}}
+
+{{/* Empty if the pods have no PersistentVolumeClaims. */}}
+{{- define "distrilock.hasClaims" -}}
+{{- if or .Values.storage.keepHistory (has (include "distrilock.store" .) (list "directory" "managed-etcd")) }}true{{ end -}}
+{{- end -}}
+
+{{/*
+Labels for the StatefulSet's selector, which is immutable. No tool, and no rollback, can therefore roll out pods on
+another store or database, which would grant the same locks as the pods that still run.
+*/}}
+{{- define "distrilock.storeLabels" -}}
+distrilock/store: {{ include "distrilock.store" . }}
+{{- with .Values.postgres.existingSecret }}
+distrilock/database: {{ printf "%s %s" . ($.Values.postgres.url | splitList "?" | first) | sha256sum | trunc 16 | quote }}
+{{- end }}
+{{- end -}}
+
+{{/* Empty when the chart is rendered without a cluster. With one, even an empty list has fields. */}}
+{{- define "distrilock.canLookUp" -}}
+{{- if lookup "v1" "Secret" .Release.Namespace "" }}true{{ end -}}
 {{- end -}}
 
 {{- define "distrilock.tlsSecret" -}}
@@ -71,7 +111,7 @@ directory
 
 {{/* The DNS names of all pods, separated by commas. */}}
 {{- define "distrilock.podHosts" -}}
-{{- range $index := until (int .Values.replicas) -}}
+{{- range $index := until (include "distrilock.replicas" . | int) -}}
 {{ if $index }},{{ end }}{{ include "distrilock.name" $ }}-{{ $index }}.{{ include "distrilock.podDomain" $ }}
 {{- end -}}
 {{- end -}}
@@ -82,25 +122,9 @@ period, so clients get every pod's address. For a single pod the Service is bett
 survives a restart of the pod, and DNS caches do not delay the reconnect.
 */}}
 {{- define "distrilock.servers" -}}
-{{- if eq (int .Values.replicas) 1 -}}
+{{- if eq (include "distrilock.replicas" .) "1" -}}
 distrilocks://{{ include "distrilock.serviceHost" . }}
 {{- else -}}
 distrilocks://{{ include "distrilock.podHosts" . | replace "," ",distrilocks://" }}
 {{- end -}}
-{{- end -}}
-
-{{/* Renders a Secret from a list of the root context, a name suffix and a dictionary of files. */}}
-{{- define "distrilock.secret" -}}
-{{- $root := index . 0 }}
----
-apiVersion: v1
-kind: Secret
-metadata:
-  name: {{ include "distrilock.name" $root }}-{{ index . 1 }}
-  namespace: {{ quote $root.Release.Namespace }}
-  labels: {{- include "distrilock.labels" $root | nindent 4 }}
-data:
-  {{- range $file, $content := index . 2 }}
-  {{ $file }}: {{ b64enc $content | quote }}
-  {{- end }}
 {{- end -}}

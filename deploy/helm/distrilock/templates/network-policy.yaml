@@ -19,7 +19,7 @@ spec:
       {{- with .Values.networkPolicy.clients }}
       from:
         - podSelector:
-            matchLabels: {{- include "distrilock.backupLabels" $ | nindent 14 }}
+            matchLabels: {{- include "distrilock.jobLabels" $ | nindent 14 }}
         {{- range . }}
         - {{ toJson . }}
         {{- end }}

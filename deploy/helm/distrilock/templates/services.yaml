@@ -5,7 +5,14 @@ metadata:
   name: {{ include "distrilock.name" . }}
   namespace: {{ quote .Release.Namespace }}
   labels: {{- include "distrilock.labels" . | nindent 4 }}
+  annotations: {{ toJson .Values.service.annotations }}
 spec:
+  type: {{ .Values.service.type }}
+  {{- if eq .Values.service.type "LoadBalancer" }}
+  # The balancer's own health checks then notice a dead node, which takes Kubernetes longer than a grace period.
+  externalTrafficPolicy: Local
+  loadBalancerSourceRanges: {{ toJson .Values.service.loadBalancerSourceRanges }}
+  {{- end }}
   selector: {{- include "distrilock.selector" . | nindent 4 }}
   ports:
     - { name: locks, port: 13123 }

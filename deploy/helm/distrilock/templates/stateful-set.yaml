@@ -1,9 +1,9 @@
 {{- $name := include "distrilock.name" . }}
 {{- $store := include "distrilock.store" . }}
-{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "selector" "matchLabels" "distrilock/store" $store }}
-{{- if ne $installed $store }}
-  {{- fail (printf "Cannot change the store from %s to %s, which would reset the fencing tokens. Install a second release, and move the data with distrilock backup and distrilock restore." $installed $store) }}
-{{- end }}
+{{- $hasClaims := include "distrilock.hasClaims" . }}
+{{- $postgres := .Values.postgres }}
+{{- $passwordKey := include "distrilock.postgresPasswordKey" . }}
+{{- include "distrilock.checkUpgrade" . }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -12,20 +12,24 @@ metadata:
   labels: {{- include "distrilock.labels" . | nindent 4 }}
 spec:
   serviceName: {{ $name }}-pods
-  replicas: {{ .Values.replicas }}
+  replicas: {{ include "distrilock.replicas" . }}
   # All members must be running to bootstrap the cluster.
   podManagementPolicy: Parallel
   # Before the next pod restarts, let etcd catch up and DNS caches learn this pod's new address.
   minReadySeconds: 30
   selector:
     matchLabels: {{- include "distrilock.selector" . | nindent 6 }}
-      # The selector is immutable, so no tool can roll out another store, whose pods would grant the same locks.
-      distrilock/store: {{ $store }}
+      {{- include "distrilock.storeLabels" . | nindent 6 }}
   template:
     metadata:
       labels: {{- merge (include "distrilock.labels" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
-        distrilock/store: {{ $store }}
-      {{- with .Values.podAnnotations }}
+        {{- include "distrilock.storeLabels" . | nindent 8 }}
+      {{- $annotations := deepCopy (.Values.podAnnotations | default dict) }}
+      {{- /* etcd loads its CAs only when it starts, so each step of a replacement restarts the pods. */}}
+      {{- with and (eq $store "managed-etcd") (not .Values.tls.existingSecret) (include "distrilock.caStep" .) }}
+        {{- $_ := set $annotations "distrilock/ca" . }}
+      {{- end }}
+      {{- with $annotations }}
       annotations: {{ toJson . }}
       {{- end }}
     spec:
@@ -53,8 +57,8 @@ spec:
           args: {{ prepend .Values.extraArgs "serve" | toJson }}
           # Options are variables, so that "kubectl exec … distrilock doctor" sees them too.
           env:
-            - { name: DISTRILOCK_ADDRESS, value: "0.0.0.0:13123" }
-            - { name: DISTRILOCK_HTTP_ADDRESS, value: "0.0.0.0:13124" }
+            - { name: DISTRILOCK_ADDRESS, value: ":13123" }
+            - { name: DISTRILOCK_HTTP_ADDRESS, value: ":13124" }
             - { name: DISTRILOCK_ACCESS_KEYS, value: /run/secrets/access-keys/access-keys }
             - { name: DISTRILOCK_TLS_CERT, value: /run/secrets/tls/tls.crt }
             - { name: DISTRILOCK_TLS_KEY, value: /run/secrets/tls/tls.key }
@@ -68,10 +72,26 @@ spec:
             - { name: DISTRILOCK_ETCD_CA, value: /run/secrets/tls/ca.crt }
             - { name: DISTRILOCK_ETCD_CERT, value: /run/secrets/tls/tls.crt }
             - { name: DISTRILOCK_ETCD_KEY, value: /run/secrets/tls/tls.key }
-            {{- else if eq $store "external-etcd" }}
-            - { name: DISTRILOCK_ETCD, value: {{ join "," .Values.externalEtcd.endpoints | quote }} }
+            {{- else }}
             - { name: DISTRILOCK_PEER_ADDRESS, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
             - { name: DISTRILOCK_HISTORY_DIRECTORY, value: /var/lib/distrilock/history }
+            {{- end }}
+            {{- if eq $store "postgres" }}
+            - name: DISTRILOCK_POSTGRES
+              {{- if $postgres.url }}
+              value: {{ quote $postgres.url }}
+              {{- else }}
+              valueFrom: { secretKeyRef: { name: {{ quote $postgres.existingSecret }}, key: {{ quote $postgres.urlKey }} } }
+              {{- end }}
+            - { name: DISTRILOCK_POSTGRES_LOSSLESS_FAILOVER, value: {{ quote $postgres.losslessFailover }} }
+            {{- if $passwordKey }}
+            - { name: DISTRILOCK_POSTGRES_PASSWORD_FILE, value: /run/secrets/postgres/{{ $passwordKey }} }
+            {{- end }}
+            {{- if $postgres.caSecret }}
+            - { name: PGSSLROOTCERT, value: /run/secrets/postgres-ca/ca.crt }
+            {{- end }}
+            {{- else if eq $store "external-etcd" }}
+            - { name: DISTRILOCK_ETCD, value: {{ join "," .Values.externalEtcd.endpoints | quote }} }
             {{- if .Values.externalEtcd.existingSecret }}
             - { name: DISTRILOCK_ETCD_CA, value: /run/secrets/etcd/ca.crt }
             - { name: DISTRILOCK_ETCD_CERT, value: /run/secrets/etcd/tls.crt }
@@ -105,6 +125,14 @@ spec:
           {{- with .Values.externalEtcd.existingSecret }}
             {{- $_ := set $secrets "etcd" . }}
           {{- end }}
+          {{- /* Of an operator's Secrets, only one key is mounted. Its CA's Secret also has the private key. */}}
+          {{- $keys := dict "postgres" $passwordKey "postgres-ca" "ca.crt" }}
+          {{- if $passwordKey }}
+            {{- $_ := set $secrets "postgres" $postgres.existingSecret }}
+          {{- end }}
+          {{- with $postgres.caSecret }}
+            {{- $_ := set $secrets "postgres-ca" . }}
+          {{- end }}
           volumeMounts:
             - { name: data, mountPath: /var/lib/distrilock }
             - { name: tmp, mountPath: /tmp }
@@ -116,13 +144,24 @@ spec:
             {{- end }}
       volumes:
         - { name: tmp, emptyDir: {} }
+        {{- if not $hasClaims }}
+        - { name: data, emptyDir: {} }
+        {{- end }}
         # 288 is 0440 in decimal, because YAML versions disagree on octal syntax.
         {{- range $volume, $secret := $secrets }}
-        - { name: {{ $volume }}, secret: { secretName: {{ quote $secret }}, defaultMode: 288, optional: {{ eq $volume "status" }} } }
+        - name: {{ $volume }}
+          secret:
+            secretName: {{ quote $secret }}
+            defaultMode: 288
+            optional: {{ eq $volume "status" }}
+            {{- with get $keys $volume }}
+            items: [{ key: {{ quote . }}, path: {{ quote . }} }]
+            {{- end }}
         {{- end }}
         {{- range .Values.extraVolumes }}
         - {{ toJson . }}
         {{- end }}
+  {{- if $hasClaims }}
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -133,3 +172,4 @@ spec:
         {{- end }}
         resources:
           requests: { storage: {{ .Values.storage.size }} }
+  {{- end }}

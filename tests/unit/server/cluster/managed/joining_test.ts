@@ -3,6 +3,8 @@ import { join, mayBootstrap, MEMBERS_PATH, Peers } from "../../../../../server/c
 import type { ManagedCluster } from "../../../../../server/config/managed_cluster.ts";
 import { KvFault } from "../../../../../server/store/kv/calls.ts";
 import type { ClusterMember, Membership } from "../../../../../server/store/etcd/grpc_calls.ts";
+import { within } from "../../../../support/eventually.ts";
+import { freePorts } from "../../../../support/ports.ts";
 
 const HOSTS = ["10.0.0.1", "10.0.0.2", "10.0.0.3"].map((host) => ({ host, port: 2379 }));
 const CLUSTER: ManagedCluster = {
@@ -120,4 +122,23 @@ Deno.test("[I-1] mayBootstrap does not mistake a restarting member for one witho
   const peers = new Peers(cluster);
   const { signal } = new AbortController();
   equal(await mayBootstrap(cluster, { peers, isRequested: () => true, onWait: () => {}, signal }), false);
+});
+
+Deno.test("[P-166] the host with the request waits for a host that reaches it late", async () => {
+  const ports = freePorts(2);
+  const hosts = ports.map((port) => ({ host: "127.0.0.1", port: port - 1 }));
+  const [first, second] = hosts.map((self) => ({ ...CLUSTER, hosts, self }));
+  const latePeers = new Peers(second!);
+  // Longer than a host keeps announcing after its decision.
+  const reachableMs = performance.now() + 1_500;
+  const query = latePeers.query.bind(latePeers);
+  latePeers.query = (host) =>
+    performance.now() < reachableMs ? Promise.resolve(new Error("outdated address")) : query(host);
+  const abort = new AbortController();
+  const waiting = { onWait: () => {}, signal: abort.signal };
+  const decisions = Promise.all([
+    mayBootstrap(first!, { ...waiting, peers: new Peers(first!), isRequested: () => true }),
+    mayBootstrap(second!, { ...waiting, peers: latePeers, isRequested: () => false }),
+  ]);
+  deepEqual(await within("both hosts decide", decisions).finally(() => abort.abort()), [true, true]);
 });
