@@ -1,10 +1,13 @@
 """A FastAPI service that rebills each invoice in one request at a time, across all workers and hosts."""
 import asyncio
-from collections.abc import AsyncIterator
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from typing import Annotated
 
 from fastapi import Depends, FastAPI, HTTPException
+from fastapi.responses import Response, StreamingResponse
+from starlette.types import Receive, Scope, Send
 
 import distrilock.aio
 
@@ -50,3 +53,26 @@ def send(lock: Annotated[distrilock.aio.Lock, Depends(lock_invoice)]) -> dict[st
     # Your blocking work goes here. Check the lock afterwards, because the dependency ends after the response.
     lock.check()
     return {"token": lock.token}
+
+
+class LockedStream(Response):
+    """Streams under a lock. A lock inside the generator would stay, because nothing closes it after a disconnect."""
+
+    def __init__(self, name: str, generate: Callable[[distrilock.aio.Lock], Iterator[str]]) -> None:
+        super().__init__()
+        self.name, self.generate = name, generate
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async with locks.lock(self.name, wait="30s") as lock:
+            await StreamingResponse(self.generate(lock))(scope, receive, send)
+
+
+@app.get("/invoices/{invoice}/lines")
+def export(invoice: int) -> Response:
+    def lines(lock: distrilock.aio.Lock) -> Iterator[str]:
+        for number in range(1_000):
+            time.sleep(0.1)  # Read the next line here.
+            lock.check()
+            yield f"line {number}\n"
+
+    return LockedStream(f"invoice/{invoice}", lines)

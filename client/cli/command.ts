@@ -162,6 +162,7 @@ export class ParsedArgs {
       if (before.length > 0 && option.value !== undefined && !option.repeats) {
         throw new UsageError(`Option ${token.rawName} can only be used once.`);
       }
+      checkNotSlots(token, args[token.index + 1], positionals);
       this.#values.set(option.name, [...before, checkedValue(option, token)]);
     }
     this.operands = positionals;
@@ -236,6 +237,18 @@ function checkCommandSeparator(
   if (!/^\w/.test(lock) || !/^[\w./]/.test(program) || rest.includes("--help")) return;
   const suggestion = ["distrilock", name, lock, "--", program, ...rest].join(" ");
   throw new UsageError(`Missing -- before the command. Try: ${suggestion}`);
+}
+
+/** In `consul lock`, `-n 3` is the size of a semaphore. Here it would silently lock the name "3" as well. */
+function checkNotSlots(
+  { rawName }: OptionToken,
+  next: string | undefined,
+  operands: readonly string[],
+): void {
+  if (rawName !== "-n" || !/^\d+$/.test(next ?? "") || operands.every((name) => /^\d+$/.test(name))) return;
+  throw new UsageError(
+    `Option -n takes no value. For a semaphore, use --slots ${next}. To lock the name ${next}, use --no-wait.`,
+  );
 }
 
 interface OptionToken {

@@ -113,7 +113,7 @@ const QUEUE_OPTIONS: readonly OptionSpec[] = [
   {
     name: "supersede",
     help:
-      "Cancel your earlier waiters for the same names that also use --supersede, so that only the newest runs",
+      "Cancel your earlier waiters for the same names that also use --supersede, so that only the last to arrive runs",
   },
 ];
 
@@ -346,6 +346,12 @@ Exits with CMD's exit code after SIGINT, SIGTERM or SIGQUIT, or if CMD cannot be
         help: "Value to publish while leading, such as this host's address",
       },
       LABEL_OPTION,
+      {
+        name: "priority",
+        value: "N",
+        help:
+          "Prefer this host to standbys with a lower priority, from -1000 to 1000; never deposes a leader (default 0)",
+      },
       {
         name: "failover",
         value: "TIME",

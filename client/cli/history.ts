@@ -5,14 +5,14 @@
  */
 import type { Client } from "../typescript/client.ts";
 import { LockError } from "../typescript/errors.ts";
-import { durationMs, MS_BY_UNIT } from "../protocol/duration.ts";
+import { durationMs, durationText, MS_BY_UNIT } from "../protocol/duration.ts";
 import { HISTORY_OUTCOMES } from "../protocol/history.ts";
 import { LIST_NAMES_MAX } from "../protocol/limits.ts";
 import type { HistoryCoverage, HistoryEntry, HistoryPage, NameRanking } from "../protocol/messages.ts";
 import { escapeName, NamePattern } from "../protocol/pattern.js";
 import { clientText } from "../protocol/text.ts";
 import { type ParsedArgs, UsageError } from "./command.ts";
-import { age, durationText, printMessage, printResult, table, type TableOptions } from "./output.ts";
+import { age, printMessage, printResult, table, type TableOptions } from "./output.ts";
 import { withClient } from "./session.ts";
 
 const HISTORY_LIMIT = 50;

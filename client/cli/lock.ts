@@ -36,7 +36,8 @@ import {
 import { EXIT_CODE_BY_ERROR, EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
 import { fitToGuarantee, type LockPlan, type LockTimes, readLeadPlan, readLockPlan } from "./lock_options.ts";
 import { checkNesting, findShared, withEnclosing } from "./nesting.ts";
-import { describe, durationText, holderText, printMessage, quoteNames } from "./output.ts";
+import { durationText } from "../protocol/duration.ts";
+import { describe, holderText, printMessage, quoteNames } from "./output.ts";
 import {
   type ClientOptions,
   LOCK_CONNECT_TIMEOUT_MS,
@@ -108,7 +109,7 @@ export async function lead(args: ParsedArgs): Promise<number> {
   const { plan, failover } = readLeadPlan(args);
   const command = withExactBytes(plan.command, readRawInvocation());
   const servers = readServers(args);
-  const { names: [name = ""], labels } = plan;
+  const { names: [name = ""], labels, priority } = plan;
   const ending = new AbortController();
   let exitCode: number = EXIT_CODES.ok;
   return await withSignals(plan, async (signals) => {
@@ -126,7 +127,8 @@ export async function lead(args: ParsedArgs): Promise<number> {
       };
       onAbort(signals.waiting, resignIfSignalled);
       void reportConnectErrors(client.status());
-      await client.lead(name, { value, labels, failover, signal: ending.signal }, async ({ lock }) => {
+      const options = { value, labels, priority, failover, signal: ending.signal };
+      await client.lead(name, options, async ({ lock }) => {
         clearTimeout(noticeTimer);
         isLeading = true;
         const code = await runHolding({ client, lock, plan, command, servers, signals }).finally(() => {

@@ -33,7 +33,8 @@ import {
 } from "./lock.ts";
 import { type LockPlan, readLockPlan } from "./lock_options.ts";
 import { checkNesting } from "./nesting.ts";
-import { age, durationText, printMessage } from "./output.ts";
+import { durationText } from "../protocol/duration.ts";
+import { age, printMessage } from "./output.ts";
 import { readServers, withClientOf } from "./session.ts";
 import { StderrCapture } from "./stderr_capture.ts";
 

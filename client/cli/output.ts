@@ -433,22 +433,6 @@ export function describe({ code, message }: LockError): string {
 }
 
 /**
- * Formats a duration in option syntax, using the largest unit that divides it evenly.
- *
- * ```ts
- * import { equal } from "node:assert/strict";
- *
- * equal(durationText(90_000), "90s");
- * equal(durationText(1_500), "1500ms");
- * ```
- */
-export function durationText(ms: number): string {
-  if (!Number.isInteger(ms / 1_000)) return `${Math.round(ms)}ms`;
-  const unit = (["d", "h", "m"] as const).find((unit) => ms > 0 && ms % MS_BY_UNIT[unit] === 0) ?? "s";
-  return `${ms / MS_BY_UNIT[unit]}${unit}`;
-}
-
-/**
  * Formats a duration using its two most significant units.
  *
  * ```ts

@@ -15,10 +15,10 @@ import { EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
 import { lastHolder, lastHolderText, patternHint } from "./history.ts";
 import { readWait } from "./lock_options.ts";
 import { checkNesting } from "./nesting.ts";
+import { durationText } from "../protocol/duration.ts";
 import {
   age,
   cycleText,
-  durationText,
   explanationText,
   partyTable,
   printData,

@@ -25,6 +25,7 @@ import { withoutMargin } from "../typescript/expiry_timer.ts";
 import type { Lock } from "../typescript/lock.ts";
 import { type Child, send, toolPath } from "./child.ts";
 import type { LockTimes } from "./lock_options.ts";
+import { durationText } from "../protocol/duration.ts";
 import { printMessage } from "./output.ts";
 import { IS_WINDOWS } from "./windows.ts";
 
@@ -145,7 +146,7 @@ export class Supervisor {
       return "The lock is about to expire: the server is shutting down.";
     }
     return this.#isMaxHoldNext
-      ? "The lock is about to expire: --max-hold is almost reached."
+      ? `The lock is about to expire: --max-hold ${durationText(this.#options.maxHoldMs!)} is almost reached.`
       : `The lock could not be renewed. ${this.refusal ?? "The server is not responding."}`;
   }
 

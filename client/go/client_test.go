@@ -408,3 +408,19 @@ func TestAddressesNeedNoScheme(t *testing.T) {
 		}
 	}
 }
+
+func TestMistakesAreLoud(t *testing.T) {
+	var log strings.Builder
+	ctx, c := newClient(t, Config{Logger: slog.New(slog.NewTextHandler(&log, nil))})
+	_, err := c.TryAcquire(ctx, "a", WithWait(time.Second))
+	wantErr(t, err, ErrInvalid)
+	_, err = c.Acquire(ctx, "b", WithMaxHold(30*time.Second))
+	wantErr(t, err, nil)
+	if log.Len() > 0 {
+		t.Errorf("got the warning %q for a duration with a unit", log.String())
+	}
+	c.AcquireLease(ctx, "c", 30)
+	if !strings.Contains(log.String(), "30*time.Second") {
+		t.Errorf("got %q, want a warning about the unit", log.String())
+	}
+}

@@ -3,6 +3,7 @@ package distrilock
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -51,6 +52,9 @@ func (c *Client) Acquire(ctx context.Context, name string, opts ...Option) (*Loc
 
 // TryAcquire is like [Client.Acquire], but returns [ErrBusy] instead of waiting.
 func (c *Client) TryAcquire(ctx context.Context, name string, opts ...Option) (*Lock, error) {
+	if o := c.options(opts); o.wait != nil && !o.isTry() {
+		return nil, newError(codeBadRequest, "TryAcquire never waits; for WithWait(%v), call Acquire", *o.wait)
+	}
 	return c.Acquire(ctx, name, append(slices.Clip(opts), WithWait(0))...)
 }
 
@@ -134,6 +138,7 @@ type Lock struct {
 	maxHold     time.Duration // forever if unset
 	renewEvery  time.Duration
 	isSemaphore bool
+	grantedAt   time.Time // when the grant arrived
 
 	// Guarded by session.mu.
 	err      error         // nil while held, then ErrReleased or the loss
@@ -237,6 +242,7 @@ func (l *Lock) acquire(ctx context.Context, req request) error {
 	c.onAbandon = func() { s.cancelLocked(c.ID) }
 	c.onResponse = func(m *message, err error) {
 		if err == nil { // Register the lock now, because the next message may report its loss.
+			l.grantedAt = time.Now()
 			l.id, l.granted = c.ID, newGranted(m, s.client.cfg.prefix)
 			s.locks[l.id] = l
 		}
@@ -369,8 +375,17 @@ func (l *Lock) checkDeadlineLocked() {
 	}
 	l.session.checkDeadlineLocked()
 	if !l.deadline.IsZero() && remaining(l.deadline) <= 0 {
-		l.loseLocked(expired, "its TTL or maximum hold ran out")
+		l.loseLocked(expired, l.describeExpiry())
 	}
+}
+
+// describeExpiry names the limit that has ended the lock, with its duration.
+func (l *Lock) describeExpiry() string {
+	// The client gives a lock up early, by less than a tenth of its limit.
+	if l.maxHold <= l.ttl || time.Since(l.grantedAt) > l.maxHold/10*9 {
+		return fmt.Sprintf("its maximum hold of %v ended", l.maxHold)
+	}
+	return fmt.Sprintf("its TTL of %v ended", l.ttl)
 }
 
 // loseLocked notifies the holder. The server may still consider the lock held, so a release follows once the

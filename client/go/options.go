@@ -132,6 +132,7 @@ func (c *Client) newRequest(op, name string, o *options) (request, error) {
 	if o.failover != nil {
 		return req, newError(codeBadRequest, "WithFailover applies only to Lead")
 	}
+	c.warnOfUnits(o)
 	switch {
 	case o.wait == nil:
 	case *o.wait < 0:
@@ -155,6 +156,14 @@ func (c *Client) newRequest(op, name string, o *options) (request, error) {
 		req.Names = names
 	}
 	return req, nil
+}
+
+// warnOfUnits notices a constant such as WithTTL(30), which means 30 nanoseconds. Durations are rounded up to
+// whole milliseconds.
+func (c *Client) warnOfUnits(o *options) {
+	if o.TTL == 1 || o.MaxHold == 1 || o.AtLeast == 1 {
+		c.cfg.warn("a TTL, maximum hold or minimum hold is at most 1ms; multiply it by a unit, as in 30*time.Second")
+	}
 }
 
 // qualify adds the prefix. It rejects invalid UTF-8, which encoding/json would turn into another name.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"maps"
 	"net"
+	"os"
 	"slices"
 	"strings"
 	"time"
@@ -270,7 +271,24 @@ func connectError(targets []*target) error {
 		}
 	}
 	e.Message = "cannot connect to " + strings.Join(failures, "; ")
+	if e.Code == codeUnreachable {
+		e.Message += proxyAdvice(targets)
+	}
 	return e
+}
+
+// proxyAdvice explains the likely cause on a network that allows connections only through a proxy.
+func proxyAdvice(targets []*target) string {
+	isRemote := func(t *target) bool {
+		host, _, _ := net.SplitHostPort(t.server.address())
+		return host != "localhost" && !net.ParseIP(host).IsLoopback()
+	}
+	for _, variable := range []string{"HTTPS_PROXY", "https_proxy"} {
+		if os.Getenv(variable) != "" && slices.ContainsFunc(targets, isRemote) {
+			return " (" + variable + " is set, but distrilock connects directly)"
+		}
+	}
+	return ""
 }
 
 // isMisconfigured reports whether a connection error will recur until someone changes a setting.

@@ -337,7 +337,7 @@ func (s *session) lostLocked(m *message) {
 	}
 	kind, why := revoked, m.Reason
 	if m.Reason == "expired" || m.Reason == "max-hold" {
-		kind = expired
+		kind, why = expired, l.describeExpiry()
 	}
 	if m.Why != "" {
 		why += ": " + m.Why

@@ -202,7 +202,7 @@ function readFields({ op, checks, required }: Reader, fields: Draft, path = ""):
   for (const name in fields) {
     if ((name === "id" || name === "op") && path === "") continue;
     const check = checks.get(name);
-    if (check === undefined) throw new UnknownFieldFault(path + formatUnquoted(name), "no such field");
+    if (check === undefined) throw unknownField(op, path + formatUnquoted(name));
     const value = fields[name];
     if (value === undefined) continue;
     const read = check(value, path + name, op);
@@ -281,6 +281,23 @@ class FieldFault extends Error {
 }
 
 class UnknownFieldFault extends FieldFault {}
+
+const WAIT_ADVICE = 'A request waits in a queue. Limit that with "wait"';
+const LIMIT_ADVICE = 'Use "maxHold" to limit how long the lock is held, or "wait" to limit the wait for it';
+/** What replaces the options of Redis locks. */
+const ADVICE_BY_FIELD: ReadonlyMap<string, string> = new Map([
+  ...["retryCount", "retryDelay", "retryJitter", "acquireTimeout"].map((name) =>
+    [name, WAIT_ADVICE] as const
+  ),
+  ...["timeout", "duration", "lockTimeout", "leaseTime"].map((name) => [name, LIMIT_ADVICE] as const),
+]);
+
+function unknownField(op: string, name: string): FieldFault {
+  const advice = op === "acquire" || op === "lease" ? ADVICE_BY_FIELD.get(name) : undefined;
+  return advice
+    ? new FieldFault(name, `no such field. ${advice}`)
+    : new UnknownFieldFault(name, "no such field");
+}
 
 /** Returns the normalized value, or throws a {@link FieldFault}. Undefined is always invalid. */
 type Validator<T = unknown> = (value: unknown, field: string, op: string) => T;

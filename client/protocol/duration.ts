@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { WAIT_MS_MAX } from "./limits.ts";
+import { LIFE_MS_MIN, WAIT_MS_MAX } from "./limits.ts";
 
 const PART = /(\d+(?:\.\d+)?)(ms|s|m|h|d)/g;
 
@@ -69,4 +69,50 @@ export function inMs<T extends object>(fields: T, invalid: (message: string) => 
     );
   }
   return copy as InMs<T>;
+}
+
+/**
+ * Formats a duration in option syntax, using the largest unit that divides it evenly.
+ *
+ * ```ts
+ * import { equal } from "node:assert/strict";
+ *
+ * equal(durationText(90_000), "90s");
+ * equal(durationText(1_500), "1500ms");
+ * ```
+ */
+export function durationText(ms: number): string {
+  if (!Number.isInteger(ms / 1_000)) return `${Math.round(ms)}ms`;
+  const unit = (["d", "h", "m"] as const).find((unit) => ms > 0 && ms % MS_BY_UNIT[unit] === 0) ?? "s";
+  return `${ms / MS_BY_UNIT[unit]}${unit}`;
+}
+
+/** Customary numbers of seconds that are below an hour, and rare as milliseconds. */
+const CUSTOMARY_SECONDS = new Set([120, 180, 240, 300, 600, 900, 1_800]);
+/** Other short waits are common as milliseconds, and are often computed from a deadline. */
+const CUSTOMARY_WAIT_SECONDS = new Set([5, 10, 15, 30, 60]);
+
+/**
+ * Returns a warning for the first duration in `fields` that is a number, and was probably meant as seconds.
+ *
+ * ```ts
+ * import { equal, match } from "node:assert/strict";
+ *
+ * match(unitWarning({ every: 3_600 })!, /"1h"/);
+ * equal(unitWarning({ ttl: 30_000, wait: 50, maxHold: "30ms" }), undefined);
+ * ```
+ */
+export function unitWarning(fields: object): string | undefined {
+  for (const field of DURATION_FIELDS) {
+    const value = (fields as Record<string, unknown>)[field];
+    if (typeof value !== "number" || !Number.isInteger(value) || value <= 0) continue;
+    const isHours = value % 3_600 === 0 && value % 1_000 !== 0;
+    const isShort = field === "wait"
+      ? CUSTOMARY_WAIT_SECONDS.has(value)
+      : value < LIFE_MS_MIN || CUSTOMARY_SECONDS.has(value);
+    if (!isHours && !isShort) continue;
+    return `${field}: ${value} means ${value} milliseconds. If you meant seconds, write ` +
+      `"${durationText(value * 1_000)}". Otherwise write "${value}ms".`;
+  }
+  return undefined;
 }

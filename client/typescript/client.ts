@@ -62,6 +62,7 @@ import {
   shareOrAcquire,
 } from "./nesting.ts";
 import { checkRequest } from "../protocol/codec.ts";
+import { warnOfUnits } from "./host.ts";
 import { type Duration, type InMs, inMs } from "../protocol/duration.ts";
 import { BACKUP_CHUNK_BYTES, BREAK_LOCKS_MAX } from "../protocol/limits.ts";
 import type {
@@ -365,6 +366,8 @@ export class Requester {
       checkedOptions(options),
       invalidRequest,
     );
+    // `once`, `lead` and the CLI pass milliseconds that they have computed.
+    if (params.kind === undefined && !this.#failover.omitsAdvice) warnOfUnits(options);
     params.owner ??= this.#defaults.owner;
     const fields = this.#fieldsOf(names, params, body);
     return await explainingWait(this.#failover, names, params, this.#retry(fields, params, attempt));
@@ -475,7 +478,10 @@ export class Requester {
   async tryAcquire(names: string | readonly string[], options: TryOptions = {}): Promise<Lock | null> {
     try {
       checkCallbacks({}, arguments[2]);
-      return await this.acquire(names, { ...checkedOptions(options), wait: 0 });
+      if ((checkedOptions(options) as AcquireOptions).wait) {
+        throw invalidRequest('tryAcquire() never waits. For the option "wait", call acquire().');
+      }
+      return await this.acquire(names, { ...options, wait: 0 });
     } catch (error) {
       if (isRequestError(error, options) && error.code === "BUSY") return null;
       throw error;
@@ -576,6 +582,7 @@ export class Requester {
       checkedOptions(options),
       invalidRequest,
     );
+    warnOfUnits(options);
     if ((schedule === undefined) === (every === undefined)) {
       throw invalidRequest('Expected either "schedule", such as "0 3 * * *", or "every", such as "1h".');
     }

@@ -107,7 +107,7 @@ export interface ConnectOptions extends ClientOptions {
 export interface ConnectInternals {
   /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
   readonly queryOnly: true | undefined;
-  /** Keeps advice about the library's options out of loss messages. */
+  /** Keeps advice about the library's options out of loss messages and warnings. */
   readonly omitsAdvice: boolean;
   /** Ends the session when the process exits. The CLI does not, because its command may still be running. */
   readonly releaseOnExit: boolean;

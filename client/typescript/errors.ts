@@ -14,6 +14,7 @@
  *
  * @module
  */
+import { durationText } from "../protocol/duration.ts";
 import type { ErrorCode } from "../protocol/codes.ts";
 import type { CycleParty, ErrorBody, LossReason, Party } from "../protocol/messages.ts";
 
@@ -95,6 +96,8 @@ export function invalidRequest(message: string): InvalidRequestError {
 
 /** Additional context for a {@link LockLostError}. */
 export interface LossDetails {
+  /** The TTL or maximum hold that has ended. */
+  readonly limitMs?: number | undefined;
   /** Human-readable explanation, such as the reason an administrator gave for a break or kick. */
   readonly why?: string | undefined;
   readonly cause?: unknown;
@@ -122,9 +125,10 @@ export class LockLostError extends LockError {
   constructor(
     lock: { readonly name: string; readonly token: number },
     reason: LossReason,
-    { why, cause, refusal }: LossDetails = {},
+    { why, cause, refusal, limitMs }: LossDetails = {},
   ) {
-    const state = `${LOSS_DESCRIPTIONS[reason] ?? reason}${why === undefined ? "" : `: ${why}`}`;
+    const limit = limitMs === undefined ? "" : ` (${durationText(limitMs)})`;
+    const state = `${LOSS_DESCRIPTIONS[reason] ?? reason}${limit}${why === undefined ? "" : `: ${why}`}`;
     const { code = "NOT_HELD", message = sentence(`Lock "${lock.name}" was lost: ${state}`) } = refusal ?? {};
     super({ code, message, cause });
     this.lockName = lock.name;

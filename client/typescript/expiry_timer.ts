@@ -105,6 +105,10 @@ export class ExpiryTimer {
     return 0;
   }
 
+  get ttlMs(): number | undefined {
+    return this.#ttl?.lifeMs;
+  }
+
   /** The shortest TTL that an automatic renewal may yield. Undefined if there is no automatic renewal. */
   get renewedLifeMs(): number | undefined {
     const lifeMs = Math.min(
@@ -224,9 +228,11 @@ export class ExpiryTimer {
   }
 
   /** Blames an expiry on this process if its timer was overdue since the last renewal. */
-  #describePause({ sinceMs, reason }: Deadline): string | undefined {
+  #describePause({ sinceMs, lifeMs, reason }: Deadline): string | undefined {
     const { atMs, byMs } = this.#overdue;
     if (reason !== "expired" || atMs <= sinceMs || !this.#options.renews) return undefined;
+    // No process keeps up with the shortest TTL, which is what a number of seconds is rounded up to.
+    if (lifeMs <= LIFE_MS_MIN) return undefined;
     const advice = this.#options.omitsAdvice ? "" : ' (blocking code needs liveness: "process")';
     return `this process was paused, or its event loop was blocked, for at least ${
       Math.round(byMs)

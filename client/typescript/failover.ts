@@ -32,6 +32,7 @@ import type { Lock } from "./lock.ts";
 import { type ErrorCode, isErrorCode } from "../protocol/codes.ts";
 import type { HelloResponse, Operation, ResponseByOperation } from "../protocol/messages.ts";
 import { Session, type SessionEvents, type SessionOptions } from "./session.ts";
+import { proxyAdvice } from "./host.ts";
 import { type OpenTransport, PENDING_LOOKUPS } from "./transport/transport.ts";
 import { type ConnectedEvent, StatusEmitter, type WatchListener } from "./watch.ts";
 
@@ -215,6 +216,11 @@ export class Failover implements SessionEvents {
   }
 
   /** The requested grace period, if any. */
+  /** See `ConnectInternals.omitsAdvice`. */
+  get omitsAdvice(): boolean {
+    return this.#options.helloFields.omitsAdvice === true;
+  }
+
   get graceMs(): number | undefined {
     return this.#options.helloFields.graceMs;
   }
@@ -759,9 +765,14 @@ export class Failover implements SessionEvents {
   #unreachable(ms: number): LockError {
     const state = this.#state;
     if (state.name === "closed") return new ConnectionError(state.error.message, state.error);
-    const { code = "UNREACHABLE", message } = this.#failure ?? {};
+    const { servers } = this.#options;
+    // The first attempt may still be running, and so has no error yet.
+    const lookup = servers.find(({ hostname }) => PENDING_LOOKUPS.has(hostname));
+    const waitsForDns = lookup && `DNS has not responded for ${lookup.hostname}.`;
+    const { code = "UNREACHABLE", message = waitsForDns } = this.#failure ?? {};
     const why = message === undefined ? "" : ` ${message}`;
-    const text = `No server was available within ${Math.round(ms)} ms.${why}`;
+    const advice = this.#failure ? "" : proxyAdvice(servers);
+    const text = `No server was available within ${Math.round(ms)} ms.${why}${advice}`;
     return notConnected(text, { code, cause: this.#failure });
   }
 }
@@ -887,5 +898,6 @@ function connectError(address: URL, error: unknown): ConnectionError {
 function combineFailures(failures: Failures): ConnectionError {
   const all = [...failures.values()];
   const primary = all.find(({ code }) => code !== "UNREACHABLE") ?? all[0];
-  return new ConnectionError(all.map(({ message }) => message).join(" "), primary);
+  const advice = primary?.code === "UNREACHABLE" ? proxyAdvice([...failures.keys()]) : "";
+  return new ConnectionError(all.map(({ message }) => message).join(" ") + advice, primary);
 }

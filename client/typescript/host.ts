@@ -6,6 +6,7 @@
  *
  * @module
  */
+import { unitWarning } from "../protocol/duration.ts";
 import { textFault } from "../protocol/text.ts";
 import { unsupported } from "./transport/transport.ts";
 
@@ -96,9 +97,35 @@ function zoneName(setting: string): string {
   return /\/zoneinfo[^/]*\/(?:posix\/)?(.+)/.exec(path)?.[1] ?? setting;
 }
 
-/** Returns the file name of the main script, such as `worker.js`. */
+/** Returns the file name of the main script, such as `worker.js`, or the application's name under PM2. */
 export function programName(): string | undefined {
-  return displayable(HOST.process?.argv?.[1]?.split(/[\\/]/).pop());
+  const script = HOST.process?.argv?.[1]?.split(/[\\/]/).pop();
+  // PM2 runs applications inside a script of its own, which would give all of them the same name.
+  const isPm2 = script?.startsWith("ProcessContainer");
+  return displayable(isPm2 ? permittedVariable("name") ?? script : script);
+}
+
+function permittedVariable(variable: string): string | undefined {
+  return isPermitted({ name: "env", variable }) ? environmentVariable(variable) : undefined;
+}
+
+/** Explains the likely cause of a failure on a network that allows connections only through a proxy. */
+export function proxyAdvice(servers: readonly URL[]): string {
+  // Whether a WebSocket uses the proxy depends on the runtime.
+  const isDirect = ({ protocol, hostname }: URL) =>
+    protocol.startsWith("distrilock") && !/^(localhost$|127\.|\[::1\])/.test(hostname);
+  const variable = servers.some(isDirect) && ["HTTPS_PROXY", "https_proxy"].find(permittedVariable);
+  return variable ? ` ${variable} is set, but distrilock connects directly.` : "";
+}
+
+const UNIT_WARNINGS = new Set<string>();
+
+/** Emits a process warning, once, for each duration that was probably meant as seconds. */
+export function warnOfUnits(options: object): void {
+  const warning = unitWarning(options);
+  if (warning === undefined || UNIT_WARNINGS.has(warning)) return;
+  UNIT_WARNINGS.add(warning);
+  builtin("process")?.emitWarning(`distrilock: ${warning}`);
 }
 
 function displayable(text: string | undefined): string | undefined {

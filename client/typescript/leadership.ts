@@ -1,6 +1,6 @@
 /**
  * Leader election. The candidate that holds the exclusive lock on a name is the leader, and the other
- * candidates wait in FIFO order.
+ * candidates wait in the order of their priority, and then of their arrival.
  *
  * ```text
  * CAMPAIGNING → LEADING      [lead]  the lock was granted
@@ -32,6 +32,11 @@ import type { Watch, WatchOptions } from "./watch.ts";
 export interface LeadOptions
   extends Pick<AcquireOptions, "labels" | "owner" | "maxHold" | "onYield" | "onExpiring"> {
   /**
+   * Prefers this candidate to those with a lower priority (-1,000 to 1,000) when the next leader is chosen.
+   * It never deposes a leader. Default: 0.
+   */
+  readonly priority?: number | undefined;
+  /**
    * A value for observers of {@link leader}, such as this leader's address. At most 256 bytes. Stored as the
    * lock's `reason`, and defaults to the client's `reason`.
    */
@@ -52,6 +57,7 @@ export const LEAD_OPTIONS = [
   "labels",
   "owner",
   "failover",
+  "priority",
   "maxHold",
   "onYield",
   "onExpiring",

@@ -115,7 +115,7 @@ export interface AcquireOptions extends LockListeners {
   readonly priority?: number | undefined;
   /**
    * Cancels earlier waiters for the same names that also set `supersede` and have the same subject, so that
-   * only the newest deployment runs. They fail with the code `SUPERSEDED`. If the request loses its place in
+   * only the last to arrive runs. They fail with the code `SUPERSEDED`. If the request loses its place in
    * an outage, it fails with a `ConnectionError`, because queuing again could cancel a newer request.
    */
   readonly supersede?: boolean | undefined;
@@ -493,6 +493,11 @@ class SessionLock implements ShareableLock {
     return "Lock";
   }
 
+  /** redlock passes its callback a signal. Plain JavaScript that takes the lock for one would never stop. */
+  get aborted(): never {
+    throw new TypeError("A lock is not an AbortSignal. Use lock.signal.aborted.");
+  }
+
   get session(): string {
     return this.#session.hello.session;
   }
@@ -815,8 +820,17 @@ class SessionLock implements ShareableLock {
     const state = this.#state;
     if (state.name === "lost") return isExpiredLocally ? undefined : this.#endedOnServer();
     if (state.name === "released" && !state.lossReasons.includes(reason)) return;
-    this.#end({ name: "lost", error: new LockLostError(this, reason, details), isExpiredLocally });
+    const error = new LockLostError(this, reason, { ...details, limitMs: this.#limitMs(reason) });
+    this.#end({ name: "lost", error, isExpiredLocally });
     this.#controller?.abort(this.#loss);
+  }
+
+  /** Returns the duration that a loss names. It is not rounded up, so that a wrong unit shows. */
+  #limitMs(reason: LossReason): number | undefined {
+    if (reason === "max-hold") return this.#options.maxHold;
+    if (reason !== "expired") return undefined;
+    const currentMs = this.#timer?.ttlMs;
+    return currentMs === roundedUp(this.#options.ttl) ? this.#options.ttl : currentMs;
   }
 
   /** From now on, only `reasons` can turn a release that is in flight into a loss. */
@@ -1423,6 +1437,11 @@ export async function waitOrCancel<T>(
   return { reason: notConnected(message, { code }) };
 }
 
+const OPTIONS_HINTS: Readonly<Record<string, string>> = {
+  function: " To run a callback, use request(name, options, body).",
+  number: " To limit how long a lock is held, pass { maxHold }. To limit the wait for it, pass { wait }.",
+};
+
 /**
  * Throws a TypeError for options that would be silently ignored: a callback or duration in place of the
  * object (as other libraries accept), or inherited properties, which spreading drops. Pass `known` to reject
@@ -1431,7 +1450,7 @@ export async function waitOrCancel<T>(
 export function checkedOptions<T>(options: T, known?: readonly (keyof T & string)[]): T {
   const kind = options === null ? "null" : typeof options;
   if (kind !== "object") {
-    const hint = kind === "function" ? " To run a callback, use request(name, options, body)." : "";
+    const hint = OPTIONS_HINTS[kind] ?? "";
     throw new TypeError(`Options must be an object, got ${kind}.${hint}`);
   }
   let prototype = Object.getPrototypeOf(options);

@@ -5,7 +5,7 @@
  * @module
  */
 import { UsageError } from "../../client/cli/command.ts";
-import { durationText } from "../../client/cli/output.ts";
+import { durationText } from "../../client/protocol/duration.ts";
 import { LockError } from "../../client/typescript/errors.ts";
 import { assert, assertNever } from "../runtime/assert.ts";
 import { History } from "./history.ts";

@@ -10,7 +10,8 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { parseTokenFloor } from "../../client/cli/backup.ts";
 import { EXIT_CODES, type ParsedArgs } from "../../client/cli/command.ts";
-import { durationText, printData, printMessage } from "../../client/cli/output.ts";
+import { durationText } from "../../client/protocol/duration.ts";
+import { printData, printMessage } from "../../client/cli/output.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import { errnoName } from "../../ffi/errno.ts";
 import { Libc, LibcUnavailableError, unixAddress } from "../../ffi/libc.ts";
@@ -102,6 +103,7 @@ export async function serve(
     audit.record("daemon.start", { version: SOFTWARE_VERSION, pid: Deno.pid });
     const notify = systemdNotifier(libc, log);
     reloadOnChange(daemon, watches).catch(onBroken);
+    member?.reportWhenServing(() => daemon.canServe).catch(onBroken);
     let stoppingMs: number | undefined;
     signals.reload = () => void daemon.reload();
     signals.stop = (signal) => {

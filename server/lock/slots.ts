@@ -85,7 +85,7 @@ export function refuseSlots(
     if (!isMixed) continue;
     const [ours, theirs] = slots === undefined ? ["without", "a semaphore"] : ["with", "an ordinary lock"];
     const message = `Cannot lock "${name}" ${ours} slots: the name is in use as ${theirs}. ` +
-      "Either all clients or none must specify slots.";
+      "Either all clients or none must specify slots. To close a semaphore, take all of its slots.";
     return { code: "BAD_REQUEST", message };
   }
   return undefined;

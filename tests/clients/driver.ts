@@ -57,6 +57,7 @@ export interface Message {
   readonly atMs: number;
   readonly event?: EventName;
   readonly error?: ErrorKind;
+  readonly message: string;
   readonly token: number;
   readonly key: string;
   readonly ran: boolean;

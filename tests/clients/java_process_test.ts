@@ -44,6 +44,19 @@ test("keeps 2,000 locks through a restart of 6 s, with one session and three thr
   equal(locks.filter(({ isLost }) => isLost).length, 0);
 });
 
+test("a thread takes a reentrant lock again after an outage has ended it", async (stage) => {
+  const server = await stage.server();
+  const classPath = await javac([`${import.meta.dirname}/java/Outage.java`], await compiledCore());
+  const environment = { DISTRILOCK_SERVER: stage.address(server) };
+  await using program = startProcess(["java", ...JVM_FLAGS, "-cp", classPath, "Outage"], { environment });
+  await eventually("the lock is held", () => program.output.includes("held"), 30_000);
+  server.kill("SIGKILL");
+  await eventually("the lock is lost", () => program.output.includes("lost"));
+  await stage.server(server);
+  equal((await within("the program exits", program.status, 30_000)).code, 0, program.errors);
+  equal(program.output, "held\nlost\ncount 1\n");
+});
+
 let exitProgram: Promise<string> | undefined;
 
 async function exitCommand(how: string): Promise<string[]> {

@@ -8,7 +8,7 @@ import { runTool } from "../support/tools.ts";
 
 const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 const PYTHON = Deno.env.get("TEST_PYTHON") ?? "python3";
-const MODULES = "fastapi, httpx, mypy, ruff, setuptools, wheel, pip";
+const MODULES = "fastapi, httpx, uvicorn, mypy, ruff, setuptools, wheel, pip";
 
 const ignore = (await runTool(PYTHON, ["-c", `import ${MODULES}`]))?.code !== 0;
 if (ignore) console.warn(`skipped: the Python package test requires TEST_PYTHON with ${MODULES}`);

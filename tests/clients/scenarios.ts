@@ -3,13 +3,15 @@
  *
  * @module
  */
-import { deepEqual, equal, ok, rejects } from "node:assert/strict";
+import { deepEqual, doesNotMatch, equal, match, ok, rejects } from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Client } from "../../client/mod.ts";
 import { testAccessKey } from "../support/daemon/access_keys.ts";
 import { hasOpenssl, makeCertificates } from "../support/daemon/certificates.ts";
 import { NO_ETCD } from "../support/etcd/etcd_cluster.ts";
 import { eventually, within } from "../support/eventually.ts";
+import { NameServers } from "../support/faults/name_servers.ts";
+import { NO_NAMESPACES } from "../support/faults/net_namespaces.ts";
 import type { ClientUnderTest, Driver, Feature } from "./driver.ts";
 import { FencedCounter } from "./fenced_counter.ts";
 import { SLOW_SCENARIOS } from "./slow_scenarios.ts";
@@ -816,3 +818,54 @@ scenario(
     ok((await candidate.event("elected", 1)).token > successor.token);
   },
 );
+
+scenario("a preferred candidate is next, but deposes no leader", { needs: "elections" }, async (stage) => {
+  const { driver, rival } = await stage.start();
+  const campaign = (priority: number) =>
+    driver.send("lead", { ...ELECTION, failoverMs: LONG_TTL_MS, priority });
+  const leader = campaign(-1);
+  await leader.event("elected");
+  const ordinary = campaign(0);
+  await untilWaiting(rival, "leader", 1);
+  const preferred = campaign(5);
+  await untilWaiting(rival, "leader", 2);
+  deepEqual([leader.isLost, preferred.messages], [false, []]);
+  driver.cancel(leader);
+  await preferred.event("elected");
+  deepEqual(ordinary.messages, []);
+});
+
+// Errors that name their cause
+
+scenario("a loss names the maximum hold with its unit", {}, async (stage) => {
+  const { driver } = await stage.start();
+  const lock = await driver.hold("a", { maxHoldMs: 1_500, ttlMs: 1_200 });
+  await lock.event("lost");
+  match((await driver.release(lock).response()).message, /max.*hold.*\b(1500ms|1\.5s)\b/i);
+});
+
+scenario("a request that fails while DNS is slow says so", {
+  ignore: NO_NAMESPACES !== undefined,
+}, async (stage) => {
+  const { tcpPort } = await stage.server();
+  await using dns = await NameServers.start(stage.directory);
+  dns.records.set("locks.example", ["127.0.0.1"]);
+  dns.state = "slow";
+  const driver = await stage.driverWith({ DISTRILOCK_SERVER: `locks.example:${tcpPort}` }, dns.through);
+  const { error, message } = await driver.acquire("a", { waitMs: 0 }).response();
+  equal(error, "unavailable");
+  match(message, /DNS/);
+});
+
+scenario("a failed connection to another host mentions that the proxy is not used", {}, async (stage) => {
+  const messageFor = async (host: string) => {
+    const variables = {
+      DISTRILOCK_SERVER: `${host}:${unusedPorts().tcpPort}`,
+      HTTPS_PROXY: "http://proxy:3128",
+    };
+    const driver = await stage.driverWith(variables);
+    return (await driver.acquire("a", { waitMs: 0 }).response()).message;
+  };
+  match(await messageFor("locks.invalid"), /HTTPS_PROXY is set, but distrilock connects directly/);
+  doesNotMatch(await messageFor("127.0.0.1"), /proxy/i);
+});

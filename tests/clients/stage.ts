@@ -103,9 +103,12 @@ export class Stage implements AsyncDisposable {
   }
 
   /** Starts a driver with environment variables, which its client may have rejected: see `startup`. */
-  async driverWith(variables: Readonly<Record<string, string>>): Promise<Driver> {
+  async driverWith(
+    variables: Readonly<Record<string, string>>,
+    through: readonly string[] = [],
+  ): Promise<Driver> {
     const command = await commands.getOrInsertComputed(this.#client, () => this.#client.build());
-    const driver = this.#resources.use(new Driver(command, variables));
+    const driver = this.#resources.use(new Driver([...through, ...command], variables));
     await driver.startup.response();
     return driver;
   }

@@ -15,8 +15,8 @@ from typing import Any, Callable, Generic, Iterable, List, NoReturn, Optional, S
 
 from . import _clock as clock
 from ._connection import (
-    PORT, connections, display_name, load_client_config, parse_address, program_name, read_text, rereading,
-    timed_out, tls_context,
+    PORT, connections, display_name, load_client_config, parse_address, program_name, proxy_advice, read_text,
+    rereading, timed_out, tls_context,
 )
 from ._errors import (
     ConnectionError, ERROR_CLASSES, LockBusyError, LockError, LockLostError, Message, NoSessionError,
@@ -27,7 +27,7 @@ from ._lock import BaseLock, release_quietly
 from ._nesting import (
     LockT, Section, find_shareable, guard_wait, is_used_by_thread, own_lock_wait, share_enclosing, share_explicitly,
 )
-from ._options import ACQUIRE_OPTIONS, Duration, Names, to_fields, to_names, to_seconds
+from ._options import Duration, Names, check_options, to_fields, to_names, to_seconds
 from ._process import Process, begin_child
 from ._resolver import lookups
 from ._session import QUEUE_POSITION_LOST, Session, TrackedLock
@@ -257,9 +257,6 @@ class BaseClient(Generic[LockT]):
         """Validates a request that the server may never see, because it can share a lock."""
         to_fields(**options)
         self._lock_factory(options)
-        for option, value in options.items():
-            if value is not None and option not in ACQUIRE_OPTIONS:
-                raise invalid(f"Unknown option {option}.")
 
     def _finished_clients(self, section: Section[LockT]) -> List[BaseClient[Any]]:
         """
@@ -290,6 +287,7 @@ class BaseClient(Generic[LockT]):
 
     def _acquire(self, names: Names, taken: List[LockT], **options: Any) -> Steps[LockT]:
         """Appends each grant to `taken` on arrival, so that the caller can release it after any interrupt."""
+        check_options(options.keys() - {"renew_every"})
         wait = options.pop("wait", None)
         wait = None if wait is None else to_seconds("wait", wait)
         names = to_names(names)
@@ -398,6 +396,8 @@ class BaseClient(Generic[LockT]):
         # A rejection from one server is more informative than another server being unreachable.
         cause = next((one for one in failures if isinstance(one, LockError)), last)
         code = cause.code if isinstance(cause, LockError) and cause.code != "TIMEOUT" else "UNREACHABLE"
+        if code == "UNREACHABLE":
+            text += proxy_advice(self._servers)
         raise ERROR_CLASSES.get(code, NoSessionError)(sentence(f"Cannot connect to {text}"), code) from cause
 
 

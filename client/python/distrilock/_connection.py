@@ -88,6 +88,14 @@ def timed_out(address: SplitResult) -> TimeoutError:
     return TimeoutError("no response from DNS" if is_waiting_for_dns(_endpoint(address)) else "response timed out")
 
 
+def proxy_advice(servers: list[SplitResult]) -> str:
+    """Explains the likely cause of a failure on a network that allows connections only through a proxy."""
+    hosts = [server.hostname or "" for server in servers]
+    is_remote = any(host not in ("localhost", "::1") and not host.startswith("127.") for host in hosts)
+    variable = next(filter(os.environ.get, ("HTTPS_PROXY", "https_proxy")), None)
+    return f" ({variable} is set, but distrilock connects directly)" if variable and is_remote else ""
+
+
 def _endpoint(address: SplitResult) -> Endpoint:
     return address.hostname or "", address.port or PORT
 

@@ -14,7 +14,7 @@ from ._errors import (
     ConnectionError, LockBusyError, LockError, LockLostError, Message, NoSessionError, is_interrupt,
 )
 from ._nesting import guard_wait
-from ._options import Duration, Names, to_fields, to_names, to_seconds
+from ._options import Duration, Names, check_options, to_fields, to_names, to_seconds
 from ._process import Process, current_process
 from ._session import QUEUE_POSITION_LOST, Session
 from ._waiting import Steps, sleep
@@ -159,6 +159,7 @@ def acquire_lease(
     wait = None if wait is None else to_seconds("wait", wait)
     if any(option.startswith("on_") for option in options):
         raise TypeError("A lease has no callbacks, because nothing monitors it.")
+    check_options(options.keys() - {"attempt"})
     names = to_names(names)
     acquiring = _wait_for_lease(client, create, names, key, wait, options)
     if wait == 0:

@@ -17,7 +17,7 @@ from ._errors import (
     ConnectionError, LockBusyError, LockError, LockLostError, Message, NoResponseError, NoSessionError, ignoring,
     is_interrupt, sentence,
 )
-from ._options import Duration, to_fields, to_seconds
+from ._options import Duration, describe, to_fields, to_seconds
 from ._session import Request, Session
 from ._waiting import Latch, Steps, may_wait, sleep
 
@@ -67,6 +67,7 @@ class BaseLock:
         self._ttl: float = max(options.get("ttl") or math.inf, clock.LIFE_SECONDS_MIN)
         self._max_hold: float = max(options.get("max_hold") or math.inf, clock.LIFE_SECONDS_MIN)
         self._renew_every: float = options.get("renew_every", math.inf)
+        self._granted_at = clock.now()
         # After a long wait the time of the grant is unknown, so a renewal must establish the remaining time.
         self._is_late = clock.now() - sent > min(self._ttl / 3, self._max_hold / 100)
         self._until = clock.deadline_of(clock.now() if self._is_late else sent, min(self._ttl, self._max_hold))
@@ -274,7 +275,15 @@ class BaseLock:
             unconfirmed = self._session.refusal() or "the server did not confirm it in time"
             # A renewal cannot extend `max_hold`, so then a pause is not the reason.
             pause = None if is_over and self._max_hold < math.inf else self._session.describe_pause()
-            self._loss_text = pause or ("its ttl or max_hold expired" if is_over else unconfirmed)
+            causes = [self._describe_expiry(), pause] if is_over else [pause or unconfirmed]
+            self._loss_text = ": ".join(filter(None, causes))
+
+    def _describe_expiry(self) -> str:
+        """Names the limit that has ended the lock, with its duration."""
+        # The client gives a lock up early, by less than a tenth of its limit.
+        if self._max_hold <= self._ttl or clock.now() - self._granted_at > 0.9 * self._max_hold:
+            return f"its max_hold of {describe(self._max_hold)} ended"
+        return f"its ttl of {describe(self._ttl)} ended"
 
     def _lose(self, why: str, is_expiry: bool = True, reason: Optional[str] = None) -> None:
         """Reports the loss of the lock. Runs in the I/O thread."""
@@ -282,7 +291,8 @@ class BaseLock:
         if is_expiry and self._is_releasing and self._loss_text is None:
             return  # The release began before the lock expired.
         if self._loss_text is None:
-            self._loss_reason, self._loss_text = reason, why
+            self._loss_reason = reason
+            self._loss_text = self._describe_expiry() if reason in ("expired", "max-hold") else why
         self._lost.open()
         self._call("on_lost")
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 import datetime
 import math
 import re
+import sys
+import warnings
 from typing import Any, Callable, Dict, Iterable, List, Optional, TypedDict, Union
 
 from ._errors import Message, invalid
@@ -16,12 +18,12 @@ class _HolderOptions(TypedDict, total=False):
     labels: Optional[Dict[str, str]]
     owner: Optional[str]  # identifies the requesting task, which enables deadlock detection
     max_hold: Optional[Duration]  # maximum hold time, which renewals do not extend
+    priority: int  # passes the waiters with a lower priority (-1000 to 1000, default 0)
 
 
 class _WaitOptions(TypedDict, total=False):
     wait: Optional[Duration]  # maximum wait; 0 fails immediately if busy, None (default) has no limit
     reason: Optional[str]  # why you need the lock, shown to other clients and operators
-    priority: int  # passes the waiters with a lower priority (-1000 to 1000, default 0)
     supersede: bool  # cancels your earlier waiters for the same names that also set it (code SUPERSEDED)
 
 
@@ -71,6 +73,26 @@ _NUMBER = r"[0-9]+(?:\.[0-9]+)?"
 _PART = re.compile(f"({_NUMBER})(ms|s|m|h|d)?")
 _DURATION = re.compile(f"{_NUMBER}|(?:{_NUMBER}(?:ms|s|m|h|d))+")
 _UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3_600, "d": 86_400}
+# What replaces the options of redis-py's lock.
+_REDIS_OPTIONS = {
+    "timeout": "Use max_hold to limit how long the lock is held, or wait to limit the wait for it.",
+    "blocking_timeout": "Use wait.",
+    "blocking": "Use wait=0 not to wait.",
+    "sleep": "Leave it out: waiters are notified, and do not poll.",
+    "thread_local": "Leave it out: any thread can release a lock from acquire().",
+    "raise_on_release_error": "Leave it out, and catch LockLostError.",
+}
+
+
+def check_options(options: Iterable[str]) -> None:
+    """Rejects unknown options for a lock. The server would take one for that of a newer client."""
+    for option in options:
+        # `to_fields` has better errors for these.
+        is_special = option in ("id", "op", "reentrant", "within") or option.startswith("on_")
+        if option in ACQUIRE_OPTIONS or is_special or not option.islower():
+            continue
+        advice = _REDIS_OPTIONS.get(option, f"Expected one of: {', '.join(sorted(ACQUIRE_OPTIONS))}.")
+        raise invalid(f"Unknown option {option}. {advice}")
 
 
 def to_fields(**options: Any) -> Message:
@@ -109,7 +131,23 @@ def to_seconds(option: str, value: Any) -> float:
         is_time = False
     if not is_time:
         raise invalid(f'Invalid {option}={value!r}: expected seconds, or a duration such as "30s".')
+    if type(value) is int and value >= 2_000 and value % 1_000 == 0 and value % 3_600 != 0:
+        advice = f'If you meant milliseconds, write "{value // 1_000}s". Otherwise write "{value}s".'
+        warnings.warn(f"{option}={value} means {value} seconds. {advice}", stacklevel=_caller_level())
     return float(seconds)
+
+
+def _caller_level() -> int:
+    """Returns the `stacklevel` at which the calling function finds the application."""
+    level, frame = 1, sys._getframe(1)
+    while frame.f_back and frame.f_globals.get("__name__", "").split(".")[0] in (__package__, "contextlib"):
+        level, frame = level + 1, frame.f_back
+    return level
+
+
+def describe(seconds: float) -> str:
+    """Formats a duration with its unit."""
+    return f"{seconds:.0f}s" if seconds == int(seconds) else f"{seconds * 1000:.0f}ms"
 
 
 def to_names(names: Names) -> List[str]:

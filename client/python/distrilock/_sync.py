@@ -8,13 +8,16 @@ import threading
 from typing import TYPE_CHECKING, Any, Callable, Generator, Iterator, List, Optional, Type, TypeVar, cast
 
 from . import _clock as clock
+from ._block import BaseBlock
 from ._client import BaseClient, DEFAULT_SCOPE, FAILOVER_SECONDS, TERM_SECONDS_MIN, close_clients, end_term
 from ._errors import LockBusyError, LockError, Message, ignoring
 from ._jobs import JobCall, JobContext, Schedule
 from ._lease import BaseLease, acquire_lease, find_lease
 from ._lock import BaseLock, release_quietly
 from ._nesting import Section, enter_handle, exit_handle, is_used_by_thread
-from ._options import AcquireOptions, CALLBACKS, Duration, HoldOptions, LeaseOptions, Names, OnceOptions
+from ._options import (
+    AcquireOptions, CALLBACKS, Duration, HoldOptions, LeaseOptions, Names, OnceOptions, check_options,
+)
 from ._waiting import run, sleep
 from ._watch import BaseWatch
 
@@ -241,7 +244,10 @@ class Client(BaseClient[Lock]):
         Also works as a decorator. Raises TypeError for a function that returns an awaitable or a generator,
         because its work would run after the release.
         """
-        return _Block(lambda: self._hold(Section(), names, reentrant, within, dict(options)), (), {})
+        check_options(options)
+        block = _Block(lambda: self._hold(Section(), names, reentrant, within, dict(options)), (), {})
+        block._expect_use()
+        return block
 
     def _hold(
         self, section: Section[Lock], names: Names, reentrant: bool, within: Optional[Lock], options: Message
@@ -514,13 +520,17 @@ def lock(
             for session in run(close_clients(client._finished_clients(section), is_used_by_thread)):
                 session.join()
 
-    return _Block(hold, (), {})
+    check_options(options)
+    block = _Block(hold, (), {})
+    block._expect_use()
+    return block
 
 
-class _Block(contextlib._GeneratorContextManager):  # type: ignore[type-arg]
+class _Block(BaseBlock, contextlib._GeneratorContextManager):  # type: ignore[type-arg]
     """Like the result of `contextlib.contextmanager`, but refuses to decorate coroutines and generators."""
 
     def __enter__(self) -> Lock:
+        self._mark_used()
         if not hasattr(self, "args"):
             raise RuntimeError("This context manager is single-use. Call lock() for each with block.")
         return cast(Lock, super().__enter__())
@@ -528,11 +538,13 @@ class _Block(contextlib._GeneratorContextManager):  # type: ignore[type-arg]
     if not TYPE_CHECKING:  # Type checkers should still reject `async with`.
 
         def __aenter__(self, *_):
+            self._mark_used()
             raise TypeError("This client is synchronous. For async with, use distrilock.aio.connect().")
 
         __aexit__ = __aenter__
 
     def __call__(self, work: Function) -> Function:
+        self._mark_used()
         if _is_lazy(work):
             raise TypeError("lock() requires a synchronous function, not a coroutine or generator.")
 

@@ -19,13 +19,16 @@ from typing import (
 )
 
 from . import _clock as clock
+from ._block import BaseBlock
 from ._client import BaseClient, DEFAULT_SCOPE, FAILOVER_SECONDS, TERM_SECONDS_MIN, close_clients, end_term
 from ._errors import LockBusyError, LockError, Message, ignoring
 from ._jobs import JobCall, JobContext, Schedule
 from ._lease import BaseLease, acquire_lease, find_lease
 from ._lock import BaseLock, release_quietly
 from ._nesting import Section, enter_handle, exit_handle, is_used_by_context
-from ._options import AcquireOptions, CALLBACKS, Duration, HoldOptions, LeaseOptions, Names, OnceOptions
+from ._options import (
+    AcquireOptions, CALLBACKS, Duration, HoldOptions, LeaseOptions, Names, OnceOptions, check_options,
+)
 from ._waiting import Latch, Steps, T
 from ._watch import BaseWatch
 
@@ -208,7 +211,10 @@ class Client(BaseClient[Lock]):
         `reentrant`, reuses the lock of an enclosing block in the same task. Another task, even a child, waits for
         the lock unless it passes the lock as `within`, or both are readers. See `distrilock.Client.lock`.
         """
-        return _Block(lambda: self._hold(Section(), names, reentrant, within, dict(options)))
+        check_options(options)
+        block = _Block(lambda: self._hold(Section(), names, reentrant, within, dict(options)))
+        block._expect_use()
+        return block
 
     @contextlib.asynccontextmanager
     async def _hold(
@@ -406,17 +412,23 @@ def lock(
         finally:
             await _run(close_clients(client._finished_clients(section), is_used_by_context))
 
-    return _Block(hold)
+    check_options(options)
+    block = _Block(hold)
+    block._expect_use()
+    return block
 
 
-class _Block:
+class _Block(BaseBlock):
     """A single-use context manager that is also a decorator, which contextlib's is not in Python 3.9."""
+
+    _statement = "async with"
 
     def __init__(self, create: Callable[[], contextlib.AbstractAsyncContextManager[Lock]]) -> None:
         self._create = create
         self._entered: Optional[contextlib.AbstractAsyncContextManager[Lock]] = None
 
     async def __aenter__(self) -> Lock:
+        self._mark_used()
         if self._entered is not None:
             raise RuntimeError("This context manager is single-use. Call lock() for each with block.")
         self._entered = self._create()
@@ -426,7 +438,16 @@ class _Block:
         assert self._entered is not None
         await self._entered.__aexit__(*failure)
 
+    if not TYPE_CHECKING:  # Type checkers should still reject `with`.
+
+        def __enter__(self, *_):
+            self._refuse(TypeError, "This client is asynchronous.")
+
+        __exit__ = __enter__
+
     def __call__(self, work: Function) -> Function:
+        self._mark_used()
+
         @functools.wraps(work)
         async def locked(*args: Any, **keywords: Any) -> Any:
             async with self._create():

@@ -259,7 +259,8 @@ class ClientTest(unittest.TestCase):
     def test_interrupt_at_any_line_leaves_the_client_usable_and_no_lock_behind(self) -> None:
         # Also use errors typical of SIGALRM handlers, since the client catches those types internally.
         for make in (KeyboardInterrupt, TimeoutError, lambda: distrilock.LockLostError("of another", "NOT_HELD")):
-            with self.subTest(error=make()):
+            with self.subTest(error=make()), warnings.catch_warnings():
+                warnings.filterwarnings("ignore", "lock.. was never used")  # The interrupt came before `with`.
                 self.interrupt_each_line(make)
 
     def interrupt_each_line(self, make: Callable[[], BaseException]) -> None:
@@ -424,7 +425,7 @@ class ClientTest(unittest.TestCase):
                 command("freeze")
                 with self.other.lock("a"):
                     self.assertTrue(lock.lost.is_set())
-                with self.assertRaisesRegex(distrilock.LockLostError, "its ttl or max_hold expired"):
+                with self.assertRaisesRegex(distrilock.LockLostError, "its ttl of 1s ended"):
                     lock.check()
                 command("cut")
 

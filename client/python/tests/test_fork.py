@@ -85,7 +85,7 @@ class ForkTest(unittest.TestCase):
             with self.assertRaisesRegex(distrilock.LockLostError, "parent process.*restore_lease"):
                 lease.renew(1)
             self.assertFalse(lease.release())
-            self.client.restore_lease(lease.name, lease.key).renew(6000)
+            self.client.restore_lease(lease.name, lease.key).renew("6000s")
 
         with self.client.lease("forked", ttl=600) as lease:
             process = multiprocessing.get_context("fork").Process(target=worker)

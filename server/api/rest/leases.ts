@@ -3,6 +3,7 @@
  *
  * @module
  */
+import { unitWarning } from "../../../client/protocol/duration.ts";
 import { type Fields, formatValue, isKeyText, KEY_FORMAT } from "../../../client/protocol/codec.ts";
 import { covers } from "../../../client/protocol/modes.ts";
 import { randomString } from "../../runtime/random_string.ts";
@@ -157,7 +158,7 @@ function stateResponse(
   leases: Leases,
   lease: Lease,
   attempt: number | undefined,
-  grant?: { key: string; new: boolean },
+  grant?: { key: string; new: boolean; warning?: string | undefined },
 ): HttpResponse {
   const state = { lock: lease.id, session: lease.sessionId, ...grant, ...leases.describe(lease, attempt) };
   const delayed = (ms: number) => {
@@ -204,7 +205,8 @@ async function acquire(request: HttpRequest, context: HttpContext): Promise<Http
   const keys = { key, idempotencyKey, isKeyNew: knownKey === undefined, isKeyGenerated: !givenKey };
   const { lease, isNew } = await acquireOverHttp(request, context, { ...params, ...keys });
   if (mustRenew && isNew) await leases.requireRenewal(lease);
-  return stateResponse(leases, lease, params.command.attempt, { key, new: isNew || givenKey === undefined });
+  const grant = { key, new: isNew || givenKey === undefined, warning: unitWarning(fields) };
+  return stateResponse(leases, lease, params.command.attempt, grant);
 }
 
 /** Converts a lock. A pending conversion is cancelled if the client disconnects. */

@@ -83,7 +83,7 @@ public final class JavaDriver {
         lease.release();
       }
       case "lead" -> {
-        var candidacy = LockRequest.of(name).reason(request.string("value"));
+        var candidacy = terms(request).reason(request.string("value"));
         client.lead(candidacy, duration(request, "failoverMs"), lock -> term(request, lock));
       }
       case "release" -> release(held.get(target));
@@ -183,6 +183,8 @@ public final class JavaDriver {
             : LockRequest.of(request.string("name"));
     if (request.has("waitMs")) terms = terms.maxWait(duration(request, "waitMs"));
     if (request.has("ttlMs")) terms = terms.ttl(duration(request, "ttlMs"));
+    if (request.has("maxHoldMs")) terms = terms.maxHold(duration(request, "maxHoldMs"));
+    if (request.has("priority")) terms = terms.priority((int) request.number("priority"));
     if (request.has("reason")) terms = terms.reason(request.string("reason"));
     if (request.has("slots")) terms = terms.slots((int) request.number("slots"));
     if (request.has("mode")) {

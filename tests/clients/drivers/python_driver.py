@@ -33,7 +33,7 @@ def to_arguments(fields):
     """Returns a request's fields as keyword arguments, for example `waitMs` as `wait` in seconds."""
     for field in list(fields):
         if field.endswith("Ms"):
-            fields[field.removesuffix("Ms")] = fields.pop(field) / 1000
+            fields[field.removesuffix("Ms").replace("maxHold", "max_hold")] = fields.pop(field) / 1000
     return fields
 
 
@@ -68,7 +68,10 @@ class Driver:
         return {"token": lock.token}
 
     async def release(self, id, target):
-        if not await self.held[target].release():
+        held = self.held[target]
+        if not await held.release():
+            if isinstance(held, distrilock.aio.Lock):
+                held.check()
             return {"error": "lost"}
 
     async def check(self, id, target):

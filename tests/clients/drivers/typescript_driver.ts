@@ -29,6 +29,8 @@ interface Request {
   names: string[];
   ttlMs: number;
   waitMs?: number;
+  maxHoldMs?: number;
+  priority?: number;
   reason?: string;
   mode?: "shared" | "exclusive";
   slots?: number;
@@ -49,8 +51,8 @@ const gates = new Map<number, () => void>();
 const pending = new Map<number, AbortController>();
 
 const OPERATIONS: Record<string, (request: Request, signal: AbortSignal) => Promise<object | void> | void> = {
-  async acquire({ id, names, waitMs, ttlMs, reason, mode, slots }, signal) {
-    const options = { wait: waitMs, ttl: ttlMs, reason, mode, slots, signal };
+  async acquire({ id, names, waitMs, ttlMs, maxHoldMs, reason, mode, slots }, signal) {
+    const options = { wait: waitMs, ttl: ttlMs, maxHold: maxHoldMs, reason, mode, slots, signal };
     const lock = await client.acquire(names.length === 1 ? names[0]! : names, options);
     held.set(id, lock);
     lock.signal.addEventListener("abort", () => print({ id, event: "lost" }));
@@ -109,8 +111,8 @@ const OPERATIONS: Record<string, (request: Request, signal: AbortSignal) => Prom
     });
     return { ran };
   },
-  async lead({ id, name, value, failoverMs }, signal) {
-    await client.lead(name, { value, failover: failoverMs, signal }, async (term) => {
+  async lead({ id, name, value, failoverMs, priority }, signal) {
+    await client.lead(name, { value, failover: failoverMs, priority, signal }, async (term) => {
       print({ id, event: "elected", token: term.token });
       await once(term.signal, "abort");
       print({ id, event: "lost" });

@@ -19,6 +19,7 @@ import (
 
 type request struct {
 	ID, Target, Slots, TTLMs, FailoverMs int
+	MaxHoldMs, Priority                  int
 	WaitMs, Attempt                      *int
 	Token                                int64
 	Op, Name, Reason, Mode, Via          string
@@ -118,7 +119,8 @@ func (d *driver) execute(ctx context.Context, req request) (response, error) {
 		return response{Ran: &result.Ran}, err
 	case "lead":
 		failover := distrilock.WithFailover(millis(req.FailoverMs))
-		return response{}, d.client.Lead(ctx, req.Name, req.term, failover, distrilock.WithReason(req.Value))
+		value, priority := distrilock.WithReason(req.Value), distrilock.WithPriority(req.Priority)
+		return response{}, d.client.Lead(ctx, req.Name, req.term, failover, value, priority)
 	}
 	return response{}, fmt.Errorf("unknown op %q", req.Op)
 }
@@ -181,7 +183,7 @@ func (r request) reportLoss(ctx context.Context) {
 }
 
 func (r request) options() []distrilock.Option {
-	opts := []distrilock.Option{distrilock.WithReason(r.Reason)}
+	opts := []distrilock.Option{distrilock.WithReason(r.Reason), distrilock.WithMaxHold(millis(r.MaxHoldMs))}
 	if r.WaitMs != nil {
 		opts = append(opts, distrilock.WithWait(millis(*r.WaitMs)))
 	}

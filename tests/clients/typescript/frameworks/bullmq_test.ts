@@ -7,7 +7,8 @@ import { REDIS_SERVER, startRedis } from "../../../support/fencing/redis_server.
 import { createApplication, type Program, recipes } from "./project.ts";
 
 /**
- * The application around the recipe. Each write waits for SIGUSR2, and then succeeds or, with FAIL, throws.
+ * The application around the recipe. Each write waits for SIGUSR2, and then succeeds, or throws if FAIL
+ * is "once" or "always".
  */
 const APP = `
 import { once } from "node:events";
@@ -17,7 +18,7 @@ export async function writeExport(id, token) {
   console.log("writing with token " + token);
   await signalled;
   if (process.env.FAIL) {
-    delete process.env.FAIL;
+    if (process.env.FAIL === "once") delete process.env.FAIL;
     throw new Error("The export failed.");
   }
 }`;
@@ -107,6 +108,37 @@ Deno.test(
 
     await worker.printed(/failed: Error[^]*completed/);
     ok(retryToken > firstToken);
+    await eventually("the lease is released", async () => (await observer.who("export/42")).heldCount === 0);
+  },
+);
+
+Deno.test("BullMQ: only the last failure releases the lease", { ignore: !REDIS_SERVER }, async () => {
+  await using stack = new AsyncDisposableStack();
+  const { observer, requestExport, startWorker } = await startScene(stack);
+  await requestExport();
+  const worker = startWorker({ FAIL: "always" });
+  for (const attempt of [1, 2, 3]) {
+    await tokenOfWrite(worker, attempt);
+    equal(await requestExport(), "LockBusyError");
+    worker.kill("SIGUSR2");
+  }
+  await eventually("the lease is released", async () => (await observer.who("export/42")).heldCount === 0);
+  equal(await requestExport(), "queued");
+});
+
+Deno.test(
+  "BullMQ: a job that has stalled too often releases the lease",
+  { ignore: !REDIS_SERVER },
+  async () => {
+    await using stack = new AsyncDisposableStack();
+    const { observer, requestExport, startWorker } = await startScene(stack);
+    await requestExport();
+    for (let stalls = 0; stalls < 2; stalls++) {
+      const worker = startWorker();
+      await tokenOfWrite(worker);
+      worker.kill("SIGKILL");
+    }
+    await startWorker().printed(/failed: UnrecoverableError/);
     await eventually("the lease is released", async () => (await observer.who("export/42")).heldCount === 0);
   },
 );

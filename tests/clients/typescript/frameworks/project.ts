@@ -16,7 +16,7 @@ import { eventually } from "../../../support/eventually.ts";
 import { DIE_WITH_PARENT } from "../../../support/tools.ts";
 import { installPackages, runProgram } from "../runtimes/toolbox.ts";
 
-const GUIDES = ["frameworks", "leases"]
+const GUIDES = ["frameworks", "leases", "testing"]
   .map((page) => Deno.readTextFileSync(new URL(`../../../../docs/guides/${page}.md`, import.meta.url)))
   .join("\n");
 const TOOLBOX = fileURLToPath(new URL("./toolbox", import.meta.url));

@@ -202,7 +202,7 @@ Deno.test("Supervisor names --max-hold as the cause regardless of its length", a
   for (const maxHoldMs of [10_000, 30_000, 3_600_000]) {
     const fixture = setUp({ lifeMs: withoutMargin(maxHoldMs), maxHoldMs });
     await fixture.clock.advance(maxHoldMs);
-    match(actionsOf(fixture)[0]!, /--max-hold is almost reached/);
+    match(actionsOf(fixture)[0]!, /--max-hold \d+[a-z]+ is almost reached/);
   }
 });
 

@@ -59,4 +59,12 @@ class DistributedLockTest {
     assertThrows(CannotAcquireLockException.class, () -> lock.lock(Duration.ZERO));
     assertTrue(isFree(name));
   }
+
+  @Test
+  void aThreadThatLetsItsTtlRunOutLocksAgain() throws Exception {
+    for (int round = 0; round < 2; round++) {
+      assertTrue(lock.tryLock(Duration.ZERO, Duration.ofMillis(300)));
+      eventually(() -> isFree(name));
+    }
+  }
 }

@@ -22,6 +22,7 @@ final class Acquisition extends Operation<SessionLock> {
     this(pool, request, thread, request.limits(pool.settings), request.lifetimeMs("ttl") / 3);
   }
 
+  /** With a {@code renewEveryMs} of {@link Moment#FOREVER_MS}, the TTL is not renewed. */
   Acquisition(
       SessionPool pool, LockRequest request, Thread thread, Limits limits, long renewEveryMs) {
     super(pool, limits);
@@ -61,7 +62,9 @@ final class Acquisition extends Operation<SessionLock> {
     session.add(granted); // The next message may report its loss.
     // The lock was granted at some time since the request was sent. If assuming the worst would
     // waste much of its lifetime, a renewal finds out what is left [P-43].
-    if (call.sent.elapsedMs() > Math.min(renewEveryMs, request.lifetimeMs("maxHold") / 100)) {
+    boolean isRenewed = renewEveryMs < Moment.FOREVER_MS;
+    long fixedLifetimeMs = isRenewed ? request.lifetimeMs("maxHold") : request.lifetimeMs();
+    if (call.sent.elapsedMs() > Math.min(renewEveryMs, fixedLifetimeMs / 100)) {
       send(Call.persistent("renew", Json.object("lock", granted.id), this::onRenewal));
     } else {
       deliver(call.sent, request.lifetimeMs());

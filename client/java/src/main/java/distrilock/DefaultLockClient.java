@@ -5,16 +5,13 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.locks.Lock;
-import java.util.concurrent.locks.ReadWriteLock;
 
 /** The client that {@link LockClient.Builder} creates. */
 final class DefaultLockClient implements LockClient {
-  private record LockPair(Lock readLock, Lock writeLock) implements ReadWriteLock {}
+  private record LockPair(FencedLock readLock, FencedLock writeLock)
+      implements FencedReadWriteLock {}
 
   private final SessionPool pool;
-  private final Map<ThreadLock.Owner, ThreadLock.Hold> holds = new ConcurrentHashMap<>();
   private final Thread exitHook = Threads.factory("exit").newThread(this::close);
 
   DefaultLockClient(Builder options) {
@@ -36,6 +33,9 @@ final class DefaultLockClient implements LockClient {
 
   @Override
   public Optional<HeldLock> tryAcquire(LockRequest request) {
+    if (request.has("wait") && !request.isTry()) {
+      throw new InvalidRequestException("tryAcquire never waits. For a maxWait, call acquire.");
+    }
     var acquisition = new Acquisition(pool, request.maxWait(Duration.ZERO), Thread.currentThread());
     try {
       return Optional.of(acquisition.start().join());
@@ -79,11 +79,11 @@ final class DefaultLockClient implements LockClient {
 
   @Override
   public FencedLock asLock(LockRequest request, Object scope) {
-    return new ThreadLock(pool, holds, scope, request);
+    return new ThreadLock(pool, scope, request);
   }
 
   @Override
-  public ReadWriteLock asReadWriteLock(String name) {
+  public FencedReadWriteLock asReadWriteLock(String name) {
     return new LockPair(asLock(LockRequest.of(name).mode(Mode.SHARED)), asLock(name));
   }
 

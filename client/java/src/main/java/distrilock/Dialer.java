@@ -10,7 +10,10 @@ import java.util.ArrayList;
 import java.util.Collections;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 import java.util.StringJoiner;
+import java.util.regex.Pattern;
+import java.util.stream.Stream;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.SSLParameters;
 import javax.net.ssl.SSLSocket;
@@ -18,6 +21,7 @@ import javax.net.ssl.SSLSocketFactory;
 
 /** Opens connections, and remembers which server worked last. Its methods block. */
 final class Dialer {
+  private static final Pattern LOOPBACK = Pattern.compile("localhost|127\\..*|\\[?::1]?");
   private static final int PROTOCOL_VERSION = 1;
 
   private final Settings settings;
@@ -130,7 +134,20 @@ final class Dialer {
         code = error.code();
       }
     }
-    return LockException.of(code, message.toString(), cause, List.of());
+    String advice = code.equals("UNREACHABLE") ? proxyAdvice(failures.keySet()) : "";
+    return LockException.of(code, message + advice, cause, List.of());
+  }
+
+  /** Explains the likely cause on a network that allows connections only through a proxy. */
+  private static String proxyAdvice(Set<Server> servers) {
+    if (servers.stream().allMatch(server -> LOOPBACK.matcher(server.host()).matches())) {
+      return "";
+    }
+    return Stream.of("HTTPS_PROXY", "https_proxy")
+        .filter(variable -> !System.getenv().getOrDefault(variable, "").isEmpty())
+        .map(variable -> " (" + variable + " is set, but distrilock connects directly)")
+        .findFirst()
+        .orElse("");
   }
 
   /** Whether a connection error will recur until someone changes a setting. */

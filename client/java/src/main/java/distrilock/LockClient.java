@@ -6,7 +6,6 @@ import java.util.List;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.locks.ReadWriteLock;
 import java.util.function.Supplier;
 import javax.net.ssl.SSLContext;
 
@@ -71,7 +70,7 @@ public interface LockClient extends AutoCloseable {
     return tryAcquire(LockRequest.of(name));
   }
 
-  /** Returns a lock, or nothing if it is busy. Ignores the request's {@code maxWait}. */
+  /** Returns a lock, or nothing if it is busy. The request must have no {@code maxWait}. */
   Optional<HeldLock> tryAcquire(LockRequest request);
 
   /**
@@ -103,8 +102,9 @@ public interface LockClient extends AutoCloseable {
   }
 
   /**
-   * Returns a reentrant lock. This client's instances for the same names, slots and mode are
-   * interchangeable. With a {@code maxWait}, {@code lock()} can throw {@link LockBusyException}.
+   * Returns a reentrant lock. This client's instances for the same mode count together, name by
+   * name, so a thread acquires only the names that it does not hold yet. With a {@code maxWait},
+   * {@code lock()} can throw {@link LockBusyException}.
    */
   FencedLock asLock(LockRequest request);
 
@@ -115,7 +115,7 @@ public interface LockClient extends AutoCloseable {
    * Returns a shared and an exclusive {@link FencedLock}. A writer may take the read lock, and
    * downgrades by releasing the write lock. An upgrade throws {@link DeadlockException}.
    */
-  ReadWriteLock asReadWriteLock(String name);
+  FencedReadWriteLock asReadWriteLock(String name);
 
   /**
    * Waits for a lease with a random key. The request needs a {@code ttl}. This fails like {@link

@@ -5,6 +5,7 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Set;
 import java.util.function.LongSupplier;
 import java.util.stream.Stream;
 
@@ -172,10 +173,28 @@ public final class LockRequest {
     return (Integer) options.getOrDefault("any", names.size());
   }
 
-  /** Returns a value that is equal for requests that lock the same names or slots. */
-  Object resources() {
+  LockRequest withNames(List<String> others) {
+    return new LockRequest(others, options);
+  }
+
+  /** Whether the grant is the sum of one ordinary lock for each name. */
+  boolean locksEachName() {
+    return !isSemaphore() && neededNames() == names.size();
+  }
+
+  /** Returns what a reentrant lock counts: each name, or else one value for the whole request. */
+  List<?> resources() {
+    if (locksEachName()) {
+      return names;
+    }
     Object slots = options.getOrDefault("slots", 0);
-    return List.of(names, neededNames(), slots, options.getOrDefault("take", 1));
+    return List.of(
+        List.of(Set.copyOf(names), neededNames(), slots, options.getOrDefault("take", 1)));
+  }
+
+  /** Returns the requested {@code ttl} or {@code maxHold}, before it is rounded up. */
+  long requestedMs(String option) {
+    return (Long) options.getOrDefault(option, Moment.FOREVER_MS);
   }
 
   /** Returns the effective {@code ttl} or {@code maxHold}, or {@link Moment#FOREVER_MS}. */

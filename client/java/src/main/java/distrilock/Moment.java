@@ -24,6 +24,11 @@ record Moment(long nanos, long wallMs) {
     return duration.getNano() % 1_000_000 == 0 ? ms : ms + 1;
   }
 
+  /** Formats a duration with its unit. */
+  static String describe(long ms) {
+    return ms % 1_000 == 0 ? ms / 1_000 + "s" : ms + "ms";
+  }
+
   Moment plus(long ms) {
     return new Moment(nanos + ms * 1_000_000, wallMs + ms);
   }

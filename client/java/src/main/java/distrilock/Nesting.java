@@ -40,8 +40,9 @@ final class Nesting {
       if (holdsBlockingLock(thread, name) && --available < request.neededNames()) {
         return new DeadlockException(
             ("Deadlock: this request could wait for the lock on \"%s\", which this thread holds."
-                    + " Acquire all names or slots in the outer call, in the strongest mode needed,"
-                    + " or use asLock for a reentrant lock.")
+                    + " Release it first, or acquire all slots in the outer call, in the strongest"
+                    + " mode needed. A lock is reentrant only if both calls use asLock, with the"
+                    + " same mode and slots.")
                 .formatted(name));
       }
     }

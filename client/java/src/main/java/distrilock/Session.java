@@ -229,7 +229,11 @@ final class Session {
       String reason = notice.string("reason");
       boolean hasExpired = reason.equals("expired") || reason.equals("max-hold");
       String why = notice.has("why") ? reason + ": " + notice.string("why") : reason;
-      lock.lose(hasExpired ? Loss.EXPIRED : Loss.REVOKED, why);
+      if (hasExpired) {
+        lock.lose(Loss.EXPIRED, lock.describeExpiry());
+      } else {
+        lock.lose(Loss.REVOKED, why);
+      }
     }
   }
 

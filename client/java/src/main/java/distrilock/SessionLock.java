@@ -26,6 +26,7 @@ final class SessionLock implements HeldLock {
   private final Monitor monitor;
   private final LockRequest request;
   private final List<Grant> grants;
+  private final Moment granted = Moment.now();
   private final List<Consumer<LockLostException>> listeners = new ArrayList<>();
   private volatile Mode mode;
   private State state = State.HELD;
@@ -107,11 +108,34 @@ final class SessionLock implements HeldLock {
           if (state == State.HELD) {
             session.checkDeadline();
             if (deadline != null && deadline.remainingMs() <= 0) {
-              lose(Loss.EXPIRED, "its TTL or maximum hold ran out");
+              lose(Loss.EXPIRED, describeExpiry());
             }
           }
           return state;
         });
+  }
+
+  /** Names the limit that has ended the lock, with its duration. */
+  String describeExpiry() {
+    // The margins for the two limits are alike, and each is below a tenth of its limit.
+    long maxHoldMs = request.lifetimeMs("maxHold");
+    if (maxHoldMs <= ttlMs || granted.elapsedMs() > maxHoldMs / 10 * 9) {
+      return "its maximum hold of " + Moment.describe(request.requestedMs("maxHold")) + " ended";
+    }
+    return "its "
+        + (isRenewed() ? "TTL" : "lease time")
+        + " of "
+        + Moment.describe(ttlMs)
+        + " ended";
+  }
+
+  /** Whether the lock is meant to end even if nobody releases it. Requires the monitor. */
+  boolean endsByItself() {
+    return request.has("maxHold") || (ttlMs < Moment.FOREVER_MS && !isRenewed());
+  }
+
+  private boolean isRenewed() {
+    return renewEveryMs < Moment.FOREVER_MS;
   }
 
   @Override
@@ -135,7 +159,11 @@ final class SessionLock implements HeldLock {
     interruptBlock();
     notifyListeners();
     if (!session.hasEnded()) {
-      timer = monitor.schedule(Session.STOP_DELAY_MS, this::releaseAfterLoss);
+      // The client gives a lease time up 2% early, but its holder may count on the whole time to
+      // keep others out.
+      boolean isLeaseTime = kind == Loss.EXPIRED && ttlMs < Moment.FOREVER_MS && !isRenewed();
+      long delayMs = Session.STOP_DELAY_MS + (isLeaseTime ? ttlMs / 50 : 0);
+      timer = monitor.schedule(delayMs, this::releaseAfterLoss);
     }
   }
 
@@ -264,6 +292,15 @@ final class SessionLock implements HeldLock {
   public void expireAfter(Duration ttl) {
     long newTtlMs = Math.max(LockRequest.toLifetimeMs("ttl", ttl), LockRequest.LIFETIME_MS_MIN);
     roundTrip(monitor.get(() -> stopRenewing(newTtlMs)), STORE_RETRY_TIMEOUT_MS);
+  }
+
+  /** Makes a TTL that is not renewed last for at least {@code leaseTime} from now. */
+  void extendLeaseTime(Duration leaseTime) {
+    long ms = Moment.toMs("leaseTime", leaseTime);
+    if (monitor.get(
+        () -> !isRenewed() && ttlMs < Moment.FOREVER_MS && deadline.remainingMs() < ms)) {
+      expireAfter(leaseTime);
+    }
   }
 
   @Override

@@ -12,6 +12,7 @@ import java.util.concurrent.Executor;
 final class SessionPool {
   final Monitor monitor = new Monitor();
   final Nesting nesting = new Nesting();
+  final Holds holds = new Holds(monitor);
   final Settings settings;
   final Dialer dialer;
 

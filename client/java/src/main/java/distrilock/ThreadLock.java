@@ -1,46 +1,69 @@
 package distrilock;
 
 import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Collection;
+import java.util.List;
 import java.util.Map;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.locks.Condition;
 
-/** See {@link LockClient#asLock(LockRequest)}. Only a hold's own thread reads or changes it. */
+/** See {@link LockClient#asLock(LockRequest)}. Its state is in the client's {@link Holds}. */
 final class ThreadLock implements FencedLock {
-  record Owner(Object scope, Thread thread, Object resources, Mode mode) {}
+  /** Waits for an acquisition, interruptibly or not. */
+  @FunctionalInterface
+  private interface Wait<E extends Exception> {
+    SessionLock on(Operation<SessionLock> acquisition) throws E;
+  }
 
-  record Hold(SessionLock lock, int count) {}
+  /** A holder of one of the names. */
+  private record Holder(String name, Message party, long serverTimeMs) {
+    long remainingMs() {
+      long endMs = Math.max(party.number("expires"), party.number("keptUntil"));
+      return party.has("expires") ? Math.max(endMs - serverTimeMs, 0) : Long.MAX_VALUE;
+    }
+  }
+
+  private static final long NEVER_EXPIRES = -1;
+  private static final long NOT_LOCKED = -2;
 
   private final SessionPool pool;
-  private final Map<Owner, Hold> holds;
   private final Object scope;
   private final LockRequest request;
 
-  ThreadLock(SessionPool pool, Map<Owner, Hold> holds, Object scope, LockRequest request) {
+  ThreadLock(SessionPool pool, Object scope, LockRequest request) {
     this.pool = pool;
-    this.holds = holds;
     this.scope = scope;
     this.request = request;
   }
 
+  // Locking
+
   @Override
   public void lock() {
-    if (!reenter()) {
-      hold(start(request).join(), 1);
-    }
+    enter(request, null, Operation::join);
+  }
+
+  @Override
+  public void lock(long leaseTime, TimeUnit unit) {
+    enter(request, toLeaseTime(leaseTime, unit), Operation::join);
   }
 
   @Override
   public void lockInterruptibly() throws InterruptedException {
-    enterInterruptibly(request);
+    lockInterruptibly(0, TimeUnit.SECONDS);
+  }
+
+  @Override
+  public void lockInterruptibly(long leaseTime, TimeUnit unit) throws InterruptedException {
+    Threads.checkInterrupt();
+    enter(request, toLeaseTime(leaseTime, unit), Operation::await);
   }
 
   @Override
   public boolean tryLock() {
     try {
-      if (!reenter()) {
-        hold(start(request.maxWait(Duration.ZERO)).join(), 1);
-      }
+      enter(request.maxWait(Duration.ZERO), null, Operation::join);
       return true;
     } catch (LockBusyException e) {
       return false;
@@ -49,36 +72,190 @@ final class ThreadLock implements FencedLock {
 
   @Override
   public boolean tryLock(long time, TimeUnit unit) throws InterruptedException {
+    return tryLock(time, 0, unit);
+  }
+
+  @Override
+  public boolean tryLock(long waitTime, long leaseTime, TimeUnit unit) throws InterruptedException {
+    Threads.checkInterrupt();
+    var terms = request.maxWait(Duration.ofNanos(Math.max(unit.toNanos(waitTime), 0)));
     try {
-      enterInterruptibly(request.maxWait(Duration.ofNanos(Math.max(unit.toNanos(time), 0))));
+      enter(terms, toLeaseTime(leaseTime, unit), Operation::await);
       return true;
     } catch (LockBusyException e) {
       return false;
     }
   }
 
+  /** Returns null for no limit. */
+  private static Duration toLeaseTime(long time, TimeUnit unit) {
+    return time > 0 ? Duration.ofNanos(unit.toNanos(time)) : null;
+  }
+
+  /** Reenters the names that this thread holds, and acquires the others atomically. */
+  private <E extends Exception> void enter(LockRequest terms, Duration leaseTime, Wait<E> wait)
+      throws E {
+    List<Holds.Key> keys = ownKeys();
+    // A lock that is being reentered can be lost at each step, and the next round deals with that.
+    while (true) {
+      Map<Holds.Key, SessionLock> reentered = pool.monitor.get(() -> pool.holds.reenterable(keys));
+      if (leaseTime != null && !extend(reentered.values(), leaseTime)) {
+        continue;
+      }
+      List<Holds.Key> missing = keys.stream().filter(key -> !reentered.containsKey(key)).toList();
+      SessionLock acquired = missing.isEmpty() ? null : wait.on(start(terms, missing, leaseTime));
+      if (pool.monitor.get(() -> pool.holds.enter(keys, reentered, acquired))) {
+        return;
+      }
+      if (acquired != null) {
+        pool.monitor.run(acquired::startRelease);
+      }
+    }
+  }
+
+  /** Returns false if one of the locks has been lost. */
+  private static boolean extend(Collection<SessionLock> locks, Duration leaseTime) {
+    try {
+      locks.stream().distinct().forEach(lock -> lock.extendLeaseTime(leaseTime));
+      return true;
+    } catch (LockLostException e) {
+      return false;
+    }
+  }
+
+  private Operation<SessionLock> start(
+      LockRequest terms, List<Holds.Key> keys, Duration leaseTime) {
+    if (keys.size() < request.resources().size()) {
+      terms = terms.withNames(keys.stream().map(key -> (String) key.resource()).toList());
+    }
+    // Until its release, this thread's own lost lock would block the new one.
+    pool.monitor.run(() -> pool.holds.releaseLost(keys));
+    Thread thread = Thread.currentThread();
+    if (leaseTime == null) {
+      return new Acquisition(pool, terms, thread).start();
+    }
+    var limits = terms.limits(pool.settings);
+    return new Acquisition(pool, terms.ttl(leaseTime), thread, limits, Moment.FOREVER_MS).start();
+  }
+
+  // Unlocking
+
   @Override
   public void unlock() {
-    Hold hold = ownHold();
-    if (hold.count > 1) {
-      hold(hold.lock, hold.count - 1);
-      return;
+    List<Holds.Key> keys = ownKeys();
+    List<SessionLock> locks = enteredLocks(keys);
+    List<SessionLock> unused = pool.monitor.get(() -> pool.holds.leave(keys));
+    LockLostException loss = null;
+    for (SessionLock lock : locks) {
+      try {
+        if (unused.contains(lock)) {
+          lock.release();
+        } else {
+          lock.checkHeld();
+        }
+      } catch (LockLostException e) {
+        loss = e;
+      }
     }
-    holds.remove(owner(request.mode()));
-    if (isHeldAs(Mode.EXCLUSIVE, hold.lock)) {
-      return;
-    }
-    if (isHeldAs(Mode.SHARED, hold.lock)) {
-      hold.lock.checkHeld();
-      hold.lock.downgrade();
-    } else {
-      hold.lock.release();
+    if (loss != null) {
+      // Lock's contract names this exception, and code from other libraries catches it.
+      var error = new IllegalMonitorStateException(loss.getMessage());
+      error.initCause(loss);
+      throw error;
     }
   }
 
   @Override
+  public boolean forceUnlock() {
+    boolean hasBroken = false;
+    for (Holder holder : holders()) {
+      var fields = Json.object("name", holder.name, "reason", "forceUnlock");
+      fields.put("token", holder.party.number("token"));
+      try {
+        Operation.query(pool, "break", fields, false).join();
+        hasBroken = true;
+      } catch (LockLostException e) {
+        // The lock has ended meanwhile, and a later holder is not ours to break.
+      }
+    }
+    // This client's own holders have been notified by the time that this response arrives.
+    Operation.query(pool, "ping", Map.of(), false).join();
+    getHoldCount(); // This thread now knows if it was one of them.
+    return hasBroken;
+  }
+
+  // Queries
+
+  @Override
   public HeldLock held() {
-    return ownHold().lock;
+    List<SessionLock> locks = enteredLocks(ownKeys());
+    locks.forEach(SessionLock::checkHeld);
+    SessionLock first = locks.get(0);
+    boolean isExact = locks.size() == 1 && first.grants().size() == request.names.size();
+    return isExact || !request.locksEachName() ? first : new HeldNames(request.names, locks);
+  }
+
+  @Override
+  public int getHoldCount() {
+    List<Holds.Key> keys = ownKeys();
+    return pool.monitor.get(() -> pool.holds.count(keys));
+  }
+
+  @Override
+  public boolean isHeldByThread(long threadId) {
+    if (threadId == Thread.currentThread().getId()) {
+      return isHeldByCurrentThread();
+    }
+    return pool.monitor.get(() -> pool.holds.peekCount(keysOf(threadId))) > 0;
+  }
+
+  @Override
+  public boolean isLocked() {
+    // The first call also counts as this thread's check for a loss, because the common
+    // `isLocked() && isHeldByCurrentThread()` makes no other.
+    if (isHeldByCurrentThread()) {
+      return true;
+    }
+    return request.names.stream().map(this::who).anyMatch(this::hasHolder);
+  }
+
+  private boolean hasHolder(Message report) {
+    return report.string("external").equals(request.mode().code) || !parties(report).isEmpty();
+  }
+
+  @Override
+  public long remainTimeToLive() {
+    long longestMs = holders().stream().mapToLong(Holder::remainingMs).max().orElse(NOT_LOCKED);
+    return longestMs == Long.MAX_VALUE ? NEVER_EXPIRES : longestMs;
+  }
+
+  private List<Holder> holders() {
+    var holders = new ArrayList<Holder>();
+    for (String name : request.names) {
+      List<Message> parties = parties(who(name));
+      // Expiry times are on the server's clock, which may differ from this host's.
+      long serverTimeMs = Operation.query(pool, "ping", Map.of(), false).join().number("now");
+      for (Message party : parties) {
+        holders.add(new Holder(pool.settings.qualify(name), party, serverTimeMs));
+      }
+    }
+    return holders;
+  }
+
+  private Message who(String name) {
+    var fields = Json.object("name", pool.settings.qualify(name));
+    return Operation.query(pool, "who", fields, false).join();
+  }
+
+  private List<Message> parties(Message report) {
+    return report.objects("held", party -> party).stream()
+        .filter(party -> party.string("mode").equals(request.mode().code))
+        .toList();
+  }
+
+  @Override
+  public String getName() {
+    return request.names.get(0);
   }
 
   @Override
@@ -91,49 +268,21 @@ final class ThreadLock implements FencedLock {
     return "Lock" + request.names;
   }
 
-  private void enterInterruptibly(LockRequest terms) throws InterruptedException {
-    Threads.checkInterrupt();
-    if (!reenter()) {
-      hold(start(terms).await(), 1);
-    }
-  }
-
-  private Operation<SessionLock> start(LockRequest terms) {
-    return new Acquisition(pool, terms, Thread.currentThread()).start();
-  }
-
-  /** Returns whether the thread already has the lock. As in the JDK, a writer may also read. */
-  private boolean reenter() {
-    Hold hold = holds.get(owner(request.mode()));
-    if (hold == null && request.mode() == Mode.SHARED) {
-      Hold writer = holds.get(owner(Mode.EXCLUSIVE));
-      hold = writer == null ? null : new Hold(writer.lock, 0);
-    }
-    if (hold != null) {
-      hold.lock.checkHeld();
-      hold(hold.lock, hold.count + 1);
-    }
-    return hold != null;
-  }
-
-  private void hold(SessionLock lock, int count) {
-    holds.put(owner(request.mode()), new Hold(lock, count));
-  }
-
-  private boolean isHeldAs(Mode mode, SessionLock lock) {
-    Hold hold = holds.get(owner(mode));
-    return hold != null && hold.lock == lock;
-  }
-
-  private Hold ownHold() {
-    Hold hold = holds.get(owner(request.mode()));
-    if (hold == null) {
+  private List<SessionLock> enteredLocks(List<Holds.Key> keys) {
+    List<SessionLock> locks = pool.monitor.get(() -> pool.holds.locks(keys));
+    if (locks == null) {
       throw new IllegalMonitorStateException("This thread does not hold " + request.names + ".");
     }
-    return hold;
+    return locks;
   }
 
-  private Owner owner(Mode mode) {
-    return new Owner(scope, Thread.currentThread(), request.resources(), mode);
+  private List<Holds.Key> ownKeys() {
+    return keysOf(Thread.currentThread().getId());
+  }
+
+  private List<Holds.Key> keysOf(long threadId) {
+    return request.resources().stream()
+        .map(resource -> new Holds.Key(scope, threadId, resource, request.mode()))
+        .toList();
   }
 }

@@ -29,18 +29,28 @@ class RegistryLock implements FencedLock {
 
   @Override
   public void lock() {
+    lock(0, TimeUnit.SECONDS);
+  }
+
+  @Override
+  public void lock(long leaseTime, TimeUnit unit) {
     acquire(
         () -> {
-          lock.lock();
+          lock.lock(leaseTime, unit);
           return true;
         });
   }
 
   @Override
   public void lockInterruptibly() throws InterruptedException {
+    lockInterruptibly(0, TimeUnit.SECONDS);
+  }
+
+  @Override
+  public void lockInterruptibly(long leaseTime, TimeUnit unit) throws InterruptedException {
     acquire(
         () -> {
-          lock.lockInterruptibly();
+          lock.lockInterruptibly(leaseTime, unit);
           return true;
         });
   }
@@ -52,10 +62,15 @@ class RegistryLock implements FencedLock {
 
   @Override
   public boolean tryLock(long time, TimeUnit unit) throws InterruptedException {
+    return tryLock(time, 0, unit);
+  }
+
+  @Override
+  public boolean tryLock(long waitTime, long leaseTime, TimeUnit unit) throws InterruptedException {
     return acquire(
         () -> {
           try {
-            return lock.tryLock(time, unit);
+            return lock.tryLock(waitTime, leaseTime, unit);
           } catch (DeadlockException e) {
             return false; // This thread holds the name through another registry.
           }
@@ -66,14 +81,47 @@ class RegistryLock implements FencedLock {
   public void unlock() {
     try {
       lock.unlock();
-    } catch (LockLostException e) {
-      throw new ConcurrentModificationException(e.getMessage(), e);
+    } catch (IllegalMonitorStateException e) {
+      if (e.getCause() instanceof LockLostException loss) {
+        throw new ConcurrentModificationException(loss.getMessage(), loss);
+      }
+      throw e;
     }
   }
 
   @Override
   public HeldLock held() {
     return lock.held();
+  }
+
+  @Override
+  public int getHoldCount() {
+    return lock.getHoldCount();
+  }
+
+  @Override
+  public boolean isHeldByThread(long threadId) {
+    return lock.isHeldByThread(threadId);
+  }
+
+  @Override
+  public boolean isLocked() {
+    return lock.isLocked();
+  }
+
+  @Override
+  public long remainTimeToLive() {
+    return lock.remainTimeToLive();
+  }
+
+  @Override
+  public boolean forceUnlock() {
+    return lock.forceUnlock();
+  }
+
+  @Override
+  public String getName() {
+    return name;
   }
 
   @Override

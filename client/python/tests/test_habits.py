@@ -1,0 +1,59 @@
+"""Makes the mistakes of a port from redis-py. Each must fail clearly or warn."""
+from __future__ import annotations
+
+import asyncio
+import unittest
+from typing import Any
+
+import distrilock
+import distrilock.aio
+from test_client import SERVERS
+
+
+class HabitsTest(unittest.TestCase):
+    def setUp(self) -> None:
+        self.client: Any = distrilock.connect(SERVERS[0])
+        self.addCleanup(self.client.close)
+        self.aio: Any = distrilock.aio.create_client(SERVERS[0])
+
+    def test_a_block_that_is_never_entered_warns_at_its_line(self) -> None:
+        for lock in (self.client.lock, self.aio.lock, distrilock.lock, distrilock.aio.lock):
+            with self.assertWarnsRegex(RuntimeWarning, "nothing was locked") as caught:
+                lock("a")
+            self.assertEqual(caught.filename, __file__)
+
+    def test_the_methods_of_other_locks_name_the_right_call(self) -> None:
+        for client, statement in ((self.client, "`with"), (self.aio, "`async with")):
+            for method in ("acquire", "release", "locked", "token"):
+                with self.assertRaisesRegex(AttributeError, rf"no {method}\. .*{statement} .*client\.acquire"):
+                    getattr(client.lock("a"), method)
+
+    def test_an_asynchronous_block_needs_async_with(self) -> None:
+        async def wait() -> None:
+            await self.aio.lock("a")
+
+        with self.assertRaisesRegex(TypeError, "`async with"):
+            asyncio.run(wait())
+        with self.assertRaisesRegex(TypeError, "`async with"), self.aio.lock("a"):
+            pass
+
+    def test_the_options_of_redis_py_name_their_replacement(self) -> None:
+        def lease(name: str, **options: Any) -> None:
+            self.client.lease(name, ttl=10, **options)
+
+        advice = {"timeout": "max_hold", "blocking_timeout": "Use wait", "blocking": "wait=0", "expire": "max_hold"}
+        for option, replacement in advice.items():
+            for call in (self.client.lock, self.client.acquire, self.aio.lock, lease):
+                with self.assertRaisesRegex(distrilock.InvalidRequestError, f"Unknown option {option}.*{replacement}"):
+                    call("a", **{option: 5})
+
+    def test_a_number_that_looks_like_milliseconds_warns(self) -> None:
+        with self.assertWarnsRegex(UserWarning, 'grace=30000 means 30000 seconds.*"30s"') as caught:
+            distrilock.create_client(SERVERS[0], grace=30_000)
+        self.assertEqual(caught.filename, __file__)
+        with self.assertWarnsRegex(UserWarning, 'wait=5000.*"5s"') as caught, self.client.lock("a", wait=5_000):
+            pass
+        self.assertEqual(caught.filename, __file__)
+        # The tests run with warnings as errors.
+        with self.client.lock("a", wait="5000s", max_hold=36_000, ttl=600):
+            pass
