@@ -1,15 +1,18 @@
 """A FastAPI service that rebills each invoice in one request at a time, across all workers and hosts."""
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager
-from typing import Annotated
+from collections.abc import AsyncIterator, Callable, Generator
+from contextlib import asynccontextmanager, closing
+from typing import Annotated, Any
 
 from fastapi import Depends, FastAPI, HTTPException
-from fastapi.responses import Response, StreamingResponse
+from fastapi.concurrency import iterate_in_threadpool
+from fastapi.responses import StreamingResponse
 from starlette.types import Receive, Scope, Send
 
 import distrilock.aio
+
+Chunks = Generator[str, None, None]
 
 locks: distrilock.aio.Client
 
@@ -55,24 +58,29 @@ def send(lock: Annotated[distrilock.aio.Lock, Depends(lock_invoice)]) -> dict[st
     return {"token": lock.token}
 
 
-class LockedStream(Response):
+class LockedStream(StreamingResponse):
     """Streams under a lock. A lock inside the generator would stay, because nothing closes it after a disconnect."""
 
-    def __init__(self, name: str, generate: Callable[[distrilock.aio.Lock], Iterator[str]]) -> None:
-        super().__init__()
+    def __init__(self, name: str, generate: Callable[[distrilock.aio.Lock], Chunks], **options: Any) -> None:
+        super().__init__((), **options)
         self.name, self.generate = name, generate
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        async with locks.lock(self.name, wait="30s") as lock:
-            await StreamingResponse(self.generate(lock))(scope, receive, send)
+        try:
+            async with locks.lock(self.name, wait="1s") as lock:
+                with closing(self.generate(lock)) as chunks:
+                    self.body_iterator = iterate_in_threadpool(chunks)
+                    await super().__call__(scope, receive, send)
+        except distrilock.LockBusyError as error:
+            raise HTTPException(409, "This invoice is in use.") from error
 
 
 @app.get("/invoices/{invoice}/lines")
-def export(invoice: int) -> Response:
-    def lines(lock: distrilock.aio.Lock) -> Iterator[str]:
+def export(invoice: int) -> LockedStream:
+    def lines(lock: distrilock.aio.Lock) -> Chunks:
         for number in range(1_000):
             time.sleep(0.1)  # Read the next line here.
             lock.check()
             yield f"line {number}\n"
 
-    return LockedStream(f"invoice/{invoice}", lines)
+    return LockedStream(f"invoice/{invoice}", lines, media_type="text/plain")

@@ -150,7 +150,8 @@ export function readWait(args: ParsedArgs): number | undefined {
 /** Warns of a number without a unit that looks like milliseconds, such as 30000 but not 7200. */
 function warnOfUnits(option: string, text = ""): void {
   const seconds = Number(text);
-  if (!(seconds >= 2_000 && seconds % 1_000 === 0 && seconds % 3_600 !== 0)) return;
+  const isRound = seconds % (seconds < 86_400 ? 3_600 : 86_400) === 0;
+  if (!(seconds >= 2_000 && seconds % 1_000 === 0) || isRound) return;
   printMessage(
     `--${option} ${text} means ${text} seconds. If you meant milliseconds, write ${durationText(seconds)}. ` +
       `Otherwise write ${text}s.`,

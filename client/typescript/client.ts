@@ -63,7 +63,7 @@ import {
 } from "./nesting.ts";
 import { checkRequest } from "../protocol/codec.ts";
 import { warnOfUnits } from "./host.ts";
-import { type Duration, type InMs, inMs } from "../protocol/duration.ts";
+import { type Duration, durationMs, type InMs, inMs } from "../protocol/duration.ts";
 import { BACKUP_CHUNK_BYTES, BREAK_LOCKS_MAX } from "../protocol/limits.ts";
 import type {
   BackupSummary,
@@ -346,6 +346,7 @@ export class Requester {
   startAttempt(name: string | undefined, key: string, options: AttemptOptions): Promise<Lease>;
   async startAttempt(name: string | undefined, key: string, options: AttemptOptions): Promise<Lease> {
     const params = inMs(checkedOptions(options, ["attempt", "token", "ttl"]), invalidRequest);
+    if (!this.#failover.omitsAdvice) warnOfUnits(options);
     return await restoreLease(this.#failover, { ...params, name, key }, "startAttempt");
   }
 
@@ -478,7 +479,7 @@ export class Requester {
   async tryAcquire(names: string | readonly string[], options: TryOptions = {}): Promise<Lock | null> {
     try {
       checkCallbacks({}, arguments[2]);
-      if ((checkedOptions(options) as AcquireOptions).wait) {
+      if (durationMs((checkedOptions(options) as AcquireOptions).wait ?? 0) !== 0) {
         throw invalidRequest('tryAcquire() never waits. For the option "wait", call acquire().');
       }
       return await this.acquire(names, { ...options, wait: 0 });
@@ -995,6 +996,7 @@ export class Client extends Requester implements AsyncDisposable {
   async lead(name: string, ...rest: [TermBody] | [LeadOptions, TermBody]): Promise<void> {
     const [options = {}, body] = rest.length === 1 ? [{}, rest[0]] : rest;
     const { ttlMs } = termTimes(checkedOptions<LeadOptions>(options, LEAD_OPTIONS).failover);
+    warnOfUnits(options);
     const { graceMs = ttlMs } = this.#failover;
     // Leadership outlasts an outage only as long as its session does, so it gets one with a fitting grace
     // period.

@@ -215,12 +215,12 @@ export class Failover implements SessionEvents {
     return this.#last?.hello ?? this.#parent?.hello;
   }
 
-  /** The requested grace period, if any. */
   /** See `ConnectInternals.omitsAdvice`. */
   get omitsAdvice(): boolean {
     return this.#options.helloFields.omitsAdvice === true;
   }
 
+  /** The requested grace period, if any. */
   get graceMs(): number | undefined {
     return this.#options.helloFields.graceMs;
   }

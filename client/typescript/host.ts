@@ -118,14 +118,19 @@ export function proxyAdvice(servers: readonly URL[]): string {
   return variable ? ` ${variable} is set, but distrilock connects directly.` : "";
 }
 
-const UNIT_WARNINGS = new Set<string>();
+const WARNINGS = new Set<string>();
 
-/** Emits a process warning, once, for each duration that was probably meant as seconds. */
+/** Emits a process warning, unless it has been emitted before. There must be few different ones. */
+export function warnOnce(warning: string): void {
+  if (WARNINGS.has(warning)) return;
+  WARNINGS.add(warning);
+  builtin("process")?.emitWarning(`distrilock: ${warning}`);
+}
+
+/** Warns of a duration that was probably meant as seconds. */
 export function warnOfUnits(options: object): void {
   const warning = unitWarning(options);
-  if (warning === undefined || UNIT_WARNINGS.has(warning)) return;
-  UNIT_WARNINGS.add(warning);
-  builtin("process")?.emitWarning(`distrilock: ${warning}`);
+  if (warning !== undefined) warnOnce(warning);
 }
 
 function displayable(text: string | undefined): string | undefined {

@@ -17,6 +17,7 @@ import {
   type RenewOptions,
   waitOrCancel,
 } from "./lock.ts";
+import { warnOfUnits } from "./host.ts";
 import { type Duration, type InMs, inMs } from "../protocol/duration.ts";
 import type { Guarantee, LeaseResponse, ResponseByOperation, ValueBlock } from "../protocol/messages.ts";
 import type { Mode } from "../protocol/modes.ts";
@@ -186,6 +187,7 @@ class KeyedLease implements Lease {
 
   async renew(ttl?: Duration, options: RenewOptions = {}): Promise<void> {
     const params = inMs({ ...checkedOptions(options, ["atLeast"]), ttl }, invalidRequest);
+    if (!this.#failover.omitsAdvice) warnOfUnits({ ...options, ttl });
     const sentMs = this.#failover.clock.now();
     // A shorter TTL may take effect although its response never arrives.
     if (params.ttl) this.#untilMs = Math.min(this.#untilMs, sentMs + withoutMargin(params.ttl));

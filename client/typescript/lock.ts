@@ -30,6 +30,7 @@ import {
   withCallerStack,
 } from "./errors.ts";
 import { ExpiryTimer, type ExpiryTimerOptions, roundedUp, STOP_MS_MAX } from "./expiry_timer.ts";
+import { warnOfUnits, warnOnce } from "./host.ts";
 import { type Duration, type InMs, inMs } from "../protocol/duration.ts";
 import type {
   GrantResponse,
@@ -577,6 +578,10 @@ class SessionLock implements ShareableLock {
   async renew(ttl?: Duration, options: RenewOptions = {}): Promise<void> {
     this.assertHeld();
     const params = inMs({ ...checkedOptions(options, ["atLeast"]), ttl }, invalidRequest);
+    warnOfUnits({ ...options, ttl });
+    if (params.ttl !== undefined && params.ttl > (this.#options.maxHold ?? Infinity)) {
+      warnOnce("renew() cannot extend a lock beyond its maxHold.");
+    }
     await keepingAlive(this.#session.clock, this.#renew(params.ttl, params.atLeast));
   }
 

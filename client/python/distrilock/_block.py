@@ -22,9 +22,9 @@ class BaseBlock:
         """Warns the caller of `lock()`, which must be the caller's caller, if this block is discarded unused."""
         caller = sys._getframe(2)
         text = f"lock() was never used in `{self._statement}`, so nothing was locked. See also acquire()."
-        origin = (caller.f_code.co_filename, caller.f_lineno)
+        filename, line = caller.f_code.co_filename, caller.f_lineno
         # A `__del__` would run after every block, and swallow a KeyboardInterrupt that arrives meanwhile.
-        self._warning = weakref.finalize(self, warnings.warn_explicit, text, RuntimeWarning, *origin)
+        self._warning = weakref.finalize(self, lambda: warnings.warn_explicit(text, RuntimeWarning, filename, line))
 
     def _mark_used(self) -> None:
         if self._warning is not None:

@@ -17,7 +17,7 @@ from ._errors import (
     ConnectionError, LockBusyError, LockError, LockLostError, Message, NoResponseError, NoSessionError, ignoring,
     is_interrupt, sentence,
 )
-from ._options import Duration, describe, to_fields, to_seconds
+from ._options import Duration, describe, to_fields, to_seconds, warn
 from ._session import Request, Session
 from ._waiting import Latch, Steps, may_wait, sleep
 
@@ -194,6 +194,8 @@ class BaseLock:
     def _renew(self, ttl: Optional[Duration], at_least: Optional[Duration]) -> Steps[None]:
         self.check()
         seconds = None if ttl is None else to_seconds("ttl", ttl)
+        if seconds is not None and seconds > self._max_hold:
+            warn(f"renew() cannot extend a lock beyond its max_hold of {describe(self._max_hold)}.")
         renewal = self._send_renewal(seconds and max(seconds, clock.LIFE_SECONDS_MIN), at_least)
         yield from self._detect_loss(renewal.result())
 

@@ -131,10 +131,21 @@ def to_seconds(option: str, value: Any) -> float:
         is_time = False
     if not is_time:
         raise invalid(f'Invalid {option}={value!r}: expected seconds, or a duration such as "30s".')
-    if type(value) is int and value >= 2_000 and value % 1_000 == 0 and value % 3_600 != 0:
+    if type(value) is int and _looks_like_ms(value):
         advice = f'If you meant milliseconds, write "{value // 1_000}s". Otherwise write "{value}s".'
-        warnings.warn(f"{option}={value} means {value} seconds. {advice}", stacklevel=_caller_level())
+        warn(f"{option}={value} means {value} seconds. {advice}")
     return float(seconds)
+
+
+def _looks_like_ms(seconds: int) -> bool:
+    """True for 30000, but not for 7200 or for a round number of hours or days."""
+    is_round = seconds % (3_600 if seconds < 86_400 else 86_400) == 0
+    return seconds >= 2_000 and seconds % 1_000 == 0 and not is_round
+
+
+def warn(text: str) -> None:
+    """Issues a warning at the application's line."""
+    warnings.warn(text, stacklevel=_caller_level())
 
 
 def _caller_level() -> int:

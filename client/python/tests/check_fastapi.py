@@ -23,7 +23,8 @@ with socket.create_server(("127.0.0.1", 0)) as listener, distrilock.connect(pref
     with httpx.stream("GET", url, trust_env=False) as response:
         lines = response.iter_lines()
         assert [next(lines) for _ in range(3)] == ["line 0", "line 1", "line 2"]
-        assert rival.who("invoice/7")["heldCount"] == 1, "the lock is held while the response streams"
+        assert response.headers["content-type"].startswith("text/plain")
+        assert httpx.get(url, trust_env=False).status_code == 409, "the lock is held while the response streams"
     rival.acquire("invoice/7", wait=5)
     server.should_exit = True
     serving.join()

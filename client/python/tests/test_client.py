@@ -27,6 +27,7 @@ import threading
 import time
 import types
 import unittest
+import warnings
 from typing import Any, Callable, Dict, Generator, Iterator, List, Optional, Tuple
 from unittest import mock
 
@@ -425,7 +426,7 @@ class ClientTest(unittest.TestCase):
                 command("freeze")
                 with self.other.lock("a"):
                     self.assertTrue(lock.lost.is_set())
-                with self.assertRaisesRegex(distrilock.LockLostError, "its ttl of 1s ended"):
+                with self.assertRaisesRegex(distrilock.LockLostError, f"its {next(iter(options))} of 1s ended"):
                     lock.check()
                 command("cut")
 

@@ -47,6 +47,10 @@ class HabitsTest(unittest.TestCase):
                 with self.assertRaisesRegex(distrilock.InvalidRequestError, f"Unknown option {option}.*{replacement}"):
                     call("a", **{option: 5})
 
+    def test_renewing_beyond_max_hold_warns(self) -> None:
+        with self.client.lock("a", max_hold=30) as lock, self.assertWarnsRegex(UserWarning, "max_hold of 30s"):
+            lock.renew(60)
+
     def test_a_number_that_looks_like_milliseconds_warns(self) -> None:
         with self.assertWarnsRegex(UserWarning, 'grace=30000 means 30000 seconds.*"30s"') as caught:
             distrilock.create_client(SERVERS[0], grace=30_000)
@@ -54,6 +58,8 @@ class HabitsTest(unittest.TestCase):
         with self.assertWarnsRegex(UserWarning, 'wait=5000.*"5s"') as caught, self.client.lock("a", wait=5_000):
             pass
         self.assertEqual(caught.filename, __file__)
+        with self.assertWarnsRegex(UserWarning, '"900s"'):
+            distrilock.create_client(SERVERS[0], grace=900_000)
         # The tests run with warnings as errors.
         with self.client.lock("a", wait="5000s", max_hold=36_000, ttl=600):
             pass

@@ -49,7 +49,8 @@ Deno.test("a number that looks like seconds causes one warning, which suggests a
     await using client = await connect("${daemon.url}");
     for (const name of ["a", "b"]) await client.once(name, { every: 3600, ttl: "1800ms" }, () => {});
     await client.acquire("c", { maxHold: 30 }).catch(() => {});
-    await client.lease("d", { ttl: 600 });
+    await (await client.lease("d", { ttl: "1h" })).renew(600);
+    await (await client.acquire("g", { maxHold: "1m" })).renew("1h");
     await client.acquire("f", { wait: 30 });
     await client.acquire("e", { ttl: 30_000, maxHold: "3600ms", wait: 50, atLeast: 1_500 });`;
   await using program = startProcess([Deno.execPath(), "eval", script]);
@@ -59,6 +60,7 @@ Deno.test("a number that looks like seconds causes one warning, which suggests a
     suggestions.map(([, option, text]) => option + text!).join(),
     'every"1h",maxHold"30s",ttl"10m",wait"30s"',
   );
+  match(program.errors, /cannot extend a lock beyond its maxHold/);
 });
 
 Deno.test("[P-173] over HTTP, the grant warns of a number that looks like seconds", async () => {
@@ -84,7 +86,7 @@ const COMMAND_LINES: readonly (readonly [string, number, RegExp])[] = [
   ["workers -try=30s -- true", 64, /Unknown option/],
   ["x -- true;true", 127, /true;true/],
   ["x --max-hold PT5M -- true", 64, /expected a duration such as/],
-  ["x --max-hold 30000 -- true", 0, /30000 seconds.* write 30s/],
+  ["x --max-hold 180000 -- true", 0, /180000 seconds.* write 3m/],
   ["x --max-hold 7200 --ttl 300ms --wait 30000s --on-lost ignore -- true", 0, /^$/],
 ];
 

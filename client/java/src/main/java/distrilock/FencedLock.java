@@ -26,8 +26,8 @@ import java.util.concurrent.locks.Lock;
 public interface FencedLock extends Lock {
   /**
    * Waits for the lock, which then ends after {@code leaseTime} unless you unlock it sooner. A
-   * negative time or zero means no limit. Reentering can extend a lease time, but never shortens
-   * one.
+   * negative time or zero means no limit. A lock that is entered several times lasts as long as any
+   * of those calls has asked for.
    */
   void lock(long leaseTime, TimeUnit unit);
 

@@ -1,10 +1,13 @@
 package distrilock;
 
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
+import java.util.concurrent.CompletableFuture;
 
 /**
  * Counts how often each thread has entered each name through a {@link ThreadLock}. Requires the
@@ -23,14 +26,76 @@ final class Holds {
     }
   }
 
-  /** A granted lock, and the count of each key that it serves. */
-  private record Hold(SessionLock lock, Map<Key, Integer> counts) {
+  /** The calls that have entered one key and not left it. An unlock undoes the latest. */
+  private static final class Entries {
+    int count;
+
+    /** The position of the first call without a lease time, counted from 1, or 0. */
+    int firstUnlimited;
+
+    /** When the longest lease time ends, or null. */
+    Moment leaseEnd;
+
+    void add(Moment end) {
+      count++;
+      if (end != null) {
+        leaseEnd = leaseEnd == null ? end : leaseEnd.orLater(end);
+      } else if (firstUnlimited == 0) {
+        firstUnlimited = count;
+      }
+    }
+
+    void removeLatest() {
+      if (firstUnlimited == count) {
+        firstUnlimited = 0;
+      }
+      count--;
+    }
+  }
+
+  /** A granted lock, and the entries of each key that it serves. */
+  private static final class Hold {
+    final SessionLock lock;
+    final Map<Key, Entries> entries = new HashMap<>();
+
+    /** The end that the lock has been given, or null for none. */
+    Moment leaseEnd;
+
+    Hold(SessionLock lock, Moment leaseEnd) {
+      this.lock = lock;
+      this.leaseEnd = leaseEnd;
+    }
+
     int count(Key key) {
-      return counts.getOrDefault(key, 0);
+      return entries.containsKey(key) ? entries.get(key).count : 0;
     }
 
     List<Key> enteredKeys() {
-      return counts.keySet().stream().filter(key -> count(key) > 0).toList();
+      return entries.keySet().stream().filter(key -> count(key) > 0).toList();
+    }
+
+    /**
+     * Makes the lock last as long as any entry needs it. Otherwise a call without a lease time
+     * would lose the lock to that of an earlier call, and a lease time would never end after such a
+     * call.
+     */
+    void fitLifetime(List<CompletableFuture<?>> changes) {
+      List<Entries> entered = enteredKeys().stream().map(entries::get).toList();
+      Moment needed =
+          entered.stream().anyMatch(each -> each.firstUnlimited > 0)
+              ? null
+              : entered.stream().map(each -> each.leaseEnd).reduce(Moment::orLater).orElseThrow();
+      if (!Objects.equals(needed, leaseEnd) && lock.isHeld()) {
+        leaseEnd = needed;
+        changes.add(lock.setLeaseEnd(needed));
+      }
+    }
+  }
+
+  /** What a call must do outside the monitor: await the server's confirmations, and release. */
+  record Effects(List<CompletableFuture<?>> changes, List<SessionLock> unused) {
+    Effects() {
+      this(new ArrayList<>(), new ArrayList<>());
     }
   }
 
@@ -80,23 +145,27 @@ final class Holds {
 
   /**
    * Counts an entry of each key, with the result of {@link #reenterable} and, if that has left some
-   * keys, a new lock for them. Returns false, and counts nothing, if one of the former was lost in
-   * between.
+   * keys, a new lock for them. Returns null, and counts nothing, if one of the former was lost in
+   * between. A null {@code leaseTime} means no limit.
    */
-  boolean enter(List<Key> keys, Map<Key, SessionLock> reentered, SessionLock acquired) {
+  Effects enter(
+      List<Key> keys, Map<Key, SessionLock> reentered, SessionLock acquired, Duration leaseTime) {
     if (!reentered.values().stream().allMatch(SessionLock::isHeld)) {
-      return false;
+      return null;
     }
-    Hold added = acquired == null ? null : new Hold(acquired, new HashMap<>());
+    Moment end = leaseTime == null ? null : Moment.now().plus(Moment.toMs("leaseTime", leaseTime));
+    Hold added = acquired == null ? null : new Hold(acquired, end);
     for (Key key : keys) {
       Hold hold = reentered.containsKey(key) ? covering(key) : added;
-      hold.counts.merge(key, 1, Integer::sum);
+      hold.entries.computeIfAbsent(key, same -> new Entries()).add(end);
       current.put(key, hold);
     }
     if (added != null) {
       acquired.onLost(loss -> monitor.run(() -> retireIfAbandoned(added)));
     }
-    return true;
+    var effects = new Effects();
+    reentered.keySet().forEach(key -> current.get(key).fitLifetime(effects.changes));
+    return effects;
   }
 
   /** Releases the lost locks of keys that the thread is about to acquire again. */
@@ -139,29 +208,37 @@ final class Holds {
     return locks.stream().distinct().toList();
   }
 
-  /** Undoes an entry of keys that have {@link #locks}, and returns the locks to release. */
-  List<SessionLock> leave(List<Key> keys) {
+  /**
+   * Undoes an entry of keys that have {@link #locks}, unless the loss of one has been forgotten.
+   */
+  Effects leave(List<Key> all) {
+    List<Key> keys = all.stream().filter(key -> entered(key) != null).toList();
+    List<Hold> holds = keys.stream().map(this::entered).toList();
     keys.forEach(this::retireIfLost);
-    var unused = new ArrayList<SessionLock>();
-    for (Key key : keys) {
-      Hold hold = entered(key);
-      hold.counts.merge(key, -1, Integer::sum);
-      List<Key> remaining = hold.enteredKeys();
-      if (remaining.isEmpty()) {
+    for (int i = 0; i < keys.size(); i++) {
+      holds.get(i).entries.get(keys.get(i)).removeLatest();
+    }
+    var effects = new Effects();
+    for (Hold hold : holds.stream().distinct().toList()) {
+      if (hold.enteredKeys().isEmpty()) {
         forget(hold);
-        unused.add(hold.lock);
-      } else if (remaining.equals(List.of(key.as(Mode.SHARED))) && key.mode == Mode.EXCLUSIVE) {
-        downgrade(hold, key);
+        effects.unused.add(hold.lock);
+      } else {
+        hold.fitLifetime(effects.changes);
+        downgradeIfOnlyRead(hold, effects.changes);
       }
     }
-    return unused;
+    return effects;
   }
 
-  private void downgrade(Hold hold, Key writer) {
+  private void downgradeIfOnlyRead(Hold hold, List<CompletableFuture<?>> changes) {
+    List<Key> entered = hold.enteredKeys();
+    boolean isOnlyRead = entered.stream().allMatch(key -> key.mode == Mode.SHARED);
+    SessionLock lock = hold.lock;
     // The server cannot convert several names [P-42], so such a lock stays exclusive.
-    if (hold.lock.grants().size() == 1 && hold.lock.isHeld()) {
-      current.remove(writer, hold);
-      hold.lock.downgrade();
+    if (isOnlyRead && lock.mode() == Mode.EXCLUSIVE && lock.grants().size() == 1 && lock.isHeld()) {
+      current.remove(entered.get(0).as(Mode.EXCLUSIVE), hold);
+      changes.add(lock.downgrade());
     }
   }
 
@@ -195,7 +272,7 @@ final class Holds {
   }
 
   private void retire(Hold hold) {
-    for (Key key : hold.counts.keySet()) {
+    for (Key key : hold.entries.keySet()) {
       boolean wasCurrent = current.remove(key, hold);
       if (wasCurrent && hold.count(key) > 0) {
         lost.remove(key);
@@ -208,7 +285,7 @@ final class Holds {
   }
 
   private void forget(Hold hold) {
-    for (Key key : hold.counts.keySet()) {
+    for (Key key : hold.entries.keySet()) {
       current.remove(key, hold);
       lost.remove(key, hold);
     }

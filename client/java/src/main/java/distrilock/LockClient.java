@@ -198,8 +198,9 @@ public interface LockClient extends AutoCloseable {
    * affected, and can still be renewed and released.
    *
    * <p>A lock that another live thread has acquired is freed when that thread releases it. After 10
-   * s, this logs a warning and leaves the lock to expire, as if the JVM had crashed. Other locks
-   * are freed at once. Inside {@code withLock}, {@code once} or {@code lead}, this does not wait.
+   * s, this logs a warning and leaves the lock to expire, as if the JVM had crashed. A lock with a
+   * lease time is left to expire without that wait. Other locks are freed at once. Inside {@code
+   * withLock}, {@code once} or {@code lead}, this does not wait.
    */
   @Override
   void close();

@@ -453,14 +453,16 @@ final class Session {
         lock.startRelease();
       }
     }
-    if (!locks.isEmpty() && start.elapsedMs() < STOP_WORK_TIMEOUT_MS) {
+    // A thread that lets a lease time run out never releases the lock, so waiting would not help.
+    List<SessionLock> inUse = locks.values().stream().filter(lock -> !lock.hasLeaseTime()).toList();
+    if (!inUse.isEmpty() && start.elapsedMs() < STOP_WORK_TIMEOUT_MS) {
       monitor.schedule(STOP_WORK_POLL_MS, () -> awaitWork(start));
       return;
     }
-    if (!locks.isEmpty()) {
+    if (!inUse.isEmpty()) {
       String warning =
           "The client was closed while these locks were in use, so they are left to expire: "
-              + locks.values().stream().limit(10).map(SessionLock::name).toList();
+              + inUse.stream().limit(10).map(SessionLock::name).toList();
       monitor.afterUnlock(() -> Threads.warn(warning, null));
     }
     disconnect();

@@ -14,6 +14,9 @@ final class SessionLock implements HeldLock {
   /** How long a request about a held lock is repeated while the store is unavailable. */
   static final long STORE_RETRY_TIMEOUT_MS = 30_000;
 
+  /** A TTL that outlasts any outage that the session survives by default. */
+  private static final long UNLIMITED_TTL_MS = Duration.ofDays(1).toMillis();
+
   private enum State {
     HELD,
     RELEASED,
@@ -131,7 +134,12 @@ final class SessionLock implements HeldLock {
 
   /** Whether the lock is meant to end even if nobody releases it. Requires the monitor. */
   boolean endsByItself() {
-    return request.has("maxHold") || (ttlMs < Moment.FOREVER_MS && !isRenewed());
+    return request.has("maxHold") || hasLeaseTime();
+  }
+
+  /** Whether the lock has a TTL that is not renewed. Requires the monitor. */
+  boolean hasLeaseTime() {
+    return ttlMs < Moment.FOREVER_MS && !isRenewed();
   }
 
   private boolean isRenewed() {
@@ -161,7 +169,7 @@ final class SessionLock implements HeldLock {
     if (!session.hasEnded()) {
       // The client gives a lease time up 2% early, but its holder may count on the whole time to
       // keep others out.
-      boolean isLeaseTime = kind == Loss.EXPIRED && ttlMs < Moment.FOREVER_MS && !isRenewed();
+      boolean isLeaseTime = kind == Loss.EXPIRED && hasLeaseTime();
       long delayMs = Session.STOP_DELAY_MS + (isLeaseTime ? ttlMs / 50 : 0);
       timer = monitor.schedule(delayMs, this::releaseAfterLoss);
     }
@@ -291,16 +299,39 @@ final class SessionLock implements HeldLock {
   @Override
   public void expireAfter(Duration ttl) {
     long newTtlMs = Math.max(LockRequest.toLifetimeMs("ttl", ttl), LockRequest.LIFETIME_MS_MIN);
-    roundTrip(monitor.get(() -> stopRenewing(newTtlMs)), STORE_RETRY_TIMEOUT_MS);
+    Call call =
+        monitor.get(
+            () -> {
+              checkHeld();
+              return stopRenewing(newTtlMs);
+            });
+    roundTrip(call, STORE_RETRY_TIMEOUT_MS);
   }
 
-  /** Makes a TTL that is not renewed last for at least {@code leaseTime} from now. */
-  void extendLeaseTime(Duration leaseTime) {
-    long ms = Moment.toMs("leaseTime", leaseTime);
-    if (monitor.get(
-        () -> !isRenewed() && ttlMs < Moment.FOREVER_MS && deadline.remainingMs() < ms)) {
-      expireAfter(leaseTime);
+  /**
+   * Makes the lock expire at {@code end} or, if that is null, last as long as its session. Requires
+   * the monitor and a held lock. The future completes when the server has responded.
+   */
+  CompletableFuture<Void> setLeaseEnd(Moment end) {
+    if (end != null) {
+      return sendChange(stopRenewing(Math.max(end.remainingMs(), LockRequest.LIFETIME_MS_MIN)));
     }
+    // The protocol cannot remove a TTL.
+    ttlMs = UNLIMITED_TTL_MS;
+    renewEveryMs = ttlMs / 3;
+    return sendChange(newRenewal());
+  }
+
+  private CompletableFuture<Void> sendChange(Call call) {
+    var done = new CompletableFuture<Void>();
+    Call.Handler handler = call.handler;
+    call.handler =
+        (same, error) -> {
+          handler.accept(call, error);
+          monitor.afterUnlock(() -> done.complete(null));
+        };
+    session.send(call);
+    return done;
   }
 
   @Override
@@ -313,7 +344,6 @@ final class SessionLock implements HeldLock {
   }
 
   private Call stopRenewing(long newTtlMs) {
-    checkHeld();
     ttlMs = newTtlMs;
     renewEveryMs = Moment.FOREVER_MS;
     // A shorter TTL may take effect although its response never arrives [P-43].
@@ -328,15 +358,15 @@ final class SessionLock implements HeldLock {
 
   // Other requests
 
-  /** Converts an exclusive lock to a shared one in the background. This waits for no other lock. */
-  void downgrade() {
-    if (grants.size() > 1) {
-      return; // The server cannot convert it [P-42], so it stays exclusive.
-    }
+  /**
+   * Converts an exclusive lock on one name to a shared one, which waits for no other lock. Requires
+   * the monitor. The future completes when the server has responded.
+   */
+  CompletableFuture<Void> downgrade() {
     mode = Mode.SHARED;
     var fields = Json.object("lock", id, "mode", mode.code);
     // After an error, the lock is lost or stays exclusive, which is safe.
-    monitor.run(() -> session.send(Call.persistent("convert", fields, (call, error) -> {})));
+    return sendChange(Call.persistent("convert", fields, (call, error) -> {}));
   }
 
   /** Sends an idempotent request about the lock, and blocks until its response. */

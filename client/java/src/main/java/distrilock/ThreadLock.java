@@ -2,9 +2,9 @@ package distrilock;
 
 import java.time.Duration;
 import java.util.ArrayList;
-import java.util.Collection;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.locks.Condition;
 
@@ -23,6 +23,9 @@ final class ThreadLock implements FencedLock {
       return party.has("expires") ? Math.max(endMs - serverTimeMs, 0) : Long.MAX_VALUE;
     }
   }
+
+  /** The longest TTL. Callers pass more, such as {@code Integer.MAX_VALUE}, to mean no limit. */
+  private static final long LEASE_DAYS_MAX = 366;
 
   private static final long NEVER_EXPIRES = -1;
   private static final long NOT_LOCKED = -2;
@@ -89,7 +92,8 @@ final class ThreadLock implements FencedLock {
 
   /** Returns null for no limit. */
   private static Duration toLeaseTime(long time, TimeUnit unit) {
-    return time > 0 ? Duration.ofNanos(unit.toNanos(time)) : null;
+    boolean isLimit = time > 0 && unit.toDays(time) < LEASE_DAYS_MAX;
+    return isLimit ? Duration.ofNanos(unit.toNanos(time)) : null;
   }
 
   /** Reenters the names that this thread holds, and acquires the others atomically. */
@@ -99,28 +103,29 @@ final class ThreadLock implements FencedLock {
     // A lock that is being reentered can be lost at each step, and the next round deals with that.
     while (true) {
       Map<Holds.Key, SessionLock> reentered = pool.monitor.get(() -> pool.holds.reenterable(keys));
-      if (leaseTime != null && !extend(reentered.values(), leaseTime)) {
-        continue;
-      }
       List<Holds.Key> missing = keys.stream().filter(key -> !reentered.containsKey(key)).toList();
       SessionLock acquired = missing.isEmpty() ? null : wait.on(start(terms, missing, leaseTime));
-      if (pool.monitor.get(() -> pool.holds.enter(keys, reentered, acquired))) {
+      var effects = pool.monitor.get(() -> pool.holds.enter(keys, reentered, acquired, leaseTime));
+      if (effects == null) {
+        if (acquired != null) {
+          pool.monitor.run(acquired::startRelease);
+        }
+        continue;
+      }
+      awaitChanges(effects);
+      // A lease time may have run out before its extension arrived.
+      if (effects.changes().isEmpty()
+          || reentered.values().stream().allMatch(SessionLock::isHeld)) {
         return;
       }
-      if (acquired != null) {
-        pool.monitor.run(acquired::startRelease);
-      }
+      pool.monitor.run(() -> pool.holds.leave(keys).unused().forEach(SessionLock::startRelease));
     }
   }
 
-  /** Returns false if one of the locks has been lost. */
-  private static boolean extend(Collection<SessionLock> locks, Duration leaseTime) {
-    try {
-      locks.stream().distinct().forEach(lock -> lock.extendLeaseTime(leaseTime));
-      return true;
-    } catch (LockLostException e) {
-      return false;
-    }
+  /** Waits briefly for the server. During an outage, the changes continue in the background. */
+  private static void awaitChanges(Holds.Effects effects) {
+    var all = CompletableFuture.allOf(effects.changes().toArray(CompletableFuture<?>[]::new));
+    Threads.await(all, Session.RESPONSE_TIMEOUT_MS);
   }
 
   private Operation<SessionLock> start(
@@ -144,11 +149,12 @@ final class ThreadLock implements FencedLock {
   public void unlock() {
     List<Holds.Key> keys = ownKeys();
     List<SessionLock> locks = enteredLocks(keys);
-    List<SessionLock> unused = pool.monitor.get(() -> pool.holds.leave(keys));
+    Holds.Effects effects = pool.monitor.get(() -> pool.holds.leave(keys));
+    awaitChanges(effects);
     LockLostException loss = null;
     for (SessionLock lock : locks) {
       try {
-        if (unused.contains(lock)) {
+        if (effects.unused().contains(lock)) {
           lock.release();
         } else {
           lock.checkHeld();

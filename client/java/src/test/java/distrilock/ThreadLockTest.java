@@ -8,6 +8,7 @@ import java.lang.ref.WeakReference;
 import java.time.Duration;
 import java.util.List;
 import java.util.concurrent.Callable;
+import java.util.concurrent.Executors;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.locks.Lock;
 import java.util.concurrent.locks.ReadWriteLock;
@@ -133,7 +134,7 @@ class ThreadLockTest extends ClientFixture {
   void everyUnlockOfALostHoldFailsEvenAfterANestedCallHasLockedAgain() {
     FencedLock lock = client.asLock(name);
     lock.lock(1, HOURS);
-    lock.lock();
+    lock.lock(1, HOURS);
     breakLock(name);
     client.ping();
     lock.lock();
@@ -176,7 +177,45 @@ class ThreadLockTest extends ClientFixture {
     FencedLock unlimited = client.asLock(name + "/unlimited");
     unlimited.lock(-1, SECONDS);
     unlimited.lock(1, SECONDS);
+    unlimited.lock(Integer.MAX_VALUE, SECONDS);
     assertEquals(-1, unlimited.remainTimeToLive());
+  }
+
+  @Test
+  void aCallWithoutALeaseTimeOutlastsAnEarlierOneOnlyUntilItsUnlock() throws Exception {
+    FencedLock lock = client.asLock(name);
+    lock.lock(700, MILLISECONDS);
+    lock.lock();
+    Thread.sleep(1_000);
+    assertEquals(2, lock.getHoldCount());
+    assertFalse(isFree(name));
+    lock.unlock();
+    eventually(() -> isFree(name));
+  }
+
+  @Test
+  void aDowngradedLockHasTheReadersLeaseTime() throws Exception {
+    FencedReadWriteLock lock = client.asReadWriteLock(name);
+    lock.writeLock().lock(700, MILLISECONDS);
+    lock.readLock().lock();
+    lock.writeLock().unlock();
+    assertEquals(List.of(Mode.SHARED), modes());
+    Thread.sleep(1_000);
+    lock.readLock().unlock();
+
+    lock.writeLock().lock();
+    lock.readLock().lock(700, MILLISECONDS);
+    lock.writeLock().unlock();
+    eventually(() -> isFree(name));
+  }
+
+  @Test
+  void closingNeitherWaitsForALeaseTimeNorEndsIt() throws Exception {
+    var pool = Executors.newSingleThreadExecutor();
+    pool.submit(() -> client.asLock(name).lock(1, HOURS)).get();
+    assertTimeout(Duration.ofSeconds(5), client::close);
+    assertFalse(isFree(name));
+    pool.shutdown();
   }
 
   @Test

@@ -1,8 +1,8 @@
 package distrilock.spring;
 
 import distrilock.FencedLock;
+import distrilock.InvalidRequestException;
 import distrilock.LockClient;
-import distrilock.LockException;
 import distrilock.LockNames;
 import java.time.Duration;
 import java.util.concurrent.TimeUnit;
@@ -47,33 +47,23 @@ public final class DistrilockLockRegistry extends AbstractLockRegistry
 
     @Override
     public void lock(Duration ttl) {
-      lock();
-      expireAfter(ttl);
+      lock(toLeaseNanos(ttl), TimeUnit.NANOSECONDS);
     }
 
     @Override
     public boolean tryLock(Duration wait, Duration ttl) throws InterruptedException {
-      boolean isLocked = tryLock(TimeUnit.NANOSECONDS.convert(wait), TimeUnit.NANOSECONDS);
-      if (isLocked) {
-        expireAfter(ttl);
-      }
-      return isLocked;
+      return tryLock(TimeUnit.NANOSECONDS.convert(wait), toLeaseNanos(ttl), TimeUnit.NANOSECONDS);
     }
 
-    private void expireAfter(Duration ttl) {
-      try {
-        if (!renewsAutomatically) {
-          held().expireAfter(ttl);
-        }
-      } catch (LockException e) {
-        var failure = cannotAcquire(e);
-        try {
-          unlock();
-        } catch (RuntimeException lost) {
-          failure.addSuppressed(lost);
-        }
-        throw failure;
+    /** Returns 0 for no limit. */
+    private long toLeaseNanos(Duration ttl) {
+      if (renewsAutomatically) {
+        return 0;
       }
+      if (ttl.isZero() || ttl.isNegative()) {
+        throw cannotAcquire(new InvalidRequestException("ttl must be positive, but is " + ttl));
+      }
+      return TimeUnit.NANOSECONDS.convert(ttl);
     }
   }
 }
