@@ -100,11 +100,13 @@ async function replacePods(installation: Installation): Promise<void> {
     );
   const active = await installation.activePod();
   equal((await evict(active)).errors, "");
-  const second = await evict(active === "distrilock-0" ? "distrilock-1" : "distrilock-0");
-  match(second.errors, /disruption budget/);
+  const other = active === "distrilock-0" ? "distrilock-1" : "distrilock-0";
+  match((await evict(other)).errors, /disruption budget/);
+  // Like `kubectl drain` on the next node, evict the other pod as soon as the budget allows it.
   await installation.must(
     `kubectl wait --for=jsonpath={.status.disruptionsAllowed}=1 pdb/distrilock --timeout=5m`,
   );
+  equal((await evict(other)).errors, "");
   await installation.untilHealthy();
 }
 

@@ -44,6 +44,16 @@ Deno.test("a change of store changes the StatefulSet's immutable selector", { ig
   notDeepEqual(await selector({ externalEtcd: { endpoints: ["https://etcd1:2379"] } }), managed);
 });
 
+Deno.test("a pod is ready only once DNS has its address, which delays no client", { ignore }, async () => {
+  for (const replicas of [1, 2]) {
+    const all = await resources({ ...SUPPLIED, replicas, postgres: { existingSecret: "db" } });
+    const [server] = all.find(({ kind }) => kind === "StatefulSet").spec.template.spec.containers;
+    equal(server.readinessProbe.initialDelaySeconds, 30);
+    const service = all.find(({ kind, spec }) => kind === "Service" && spec.clusterIP !== "None");
+    equal(service.spec.publishNotReadyAddresses, replicas === 1 ? true : undefined);
+  }
+});
+
 Deno.test("[smoke:helm] every resource is in the namespace of the pods' DNS names", { ignore }, async () => {
   for (const { kind, metadata } of await resources({ preview: true, ...OPTIONAL })) {
     equal(metadata.namespace, "infra", kind);

@@ -227,7 +227,8 @@ Deno.test("the chart accepts the Secrets of PostgreSQL's operators", { ignore },
     const refusals = {
       [`install d ${CHART} --set postgres.existingSecret=password`]: /has no key "uri", only password/,
       [`install d ${CHART} --set postgres.existingSecret=uri,postgres.url=${uri}`]: /would show its password/,
-      [`upgrade a ${CHART}`]: /Cannot change the store from postgres to managed-etcd.*--reuse-values/,
+      [`upgrade a ${CHART} --set replicas=3`]:
+        /Cannot change the store from postgres to managed-etcd.*--reuse-values/,
       [`upgrade a ${CHART} --set postgres.existingSecret=uri`]: /Cannot roll out another database/,
       [`upgrade c ${CHART} --reuse-values --set postgres.url=postgres://app@db/other`]: /another database/,
       [`upgrade a ${CHART} --reuse-values --set storage.keepHistory=true`]: /keepHistory in place/,

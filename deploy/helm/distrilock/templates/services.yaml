@@ -8,6 +8,10 @@ metadata:
   annotations: {{ toJson .Values.service.annotations }}
 spec:
   type: {{ .Values.service.type }}
+  {{- if eq (include "distrilock.replicas" .) "1" }}
+  # Holders must reach a restarted pod within their grace period, which ends before the pod counts as ready.
+  publishNotReadyAddresses: true
+  {{- end }}
   {{- if eq .Values.service.type "LoadBalancer" }}
   # The balancer's own health checks then notice a dead node, which takes Kubernetes longer than a grace period.
   externalTrafficPolicy: Local

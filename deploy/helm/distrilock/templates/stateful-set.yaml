@@ -15,8 +15,6 @@ spec:
   replicas: {{ include "distrilock.replicas" . }}
   # All members must be running to bootstrap the cluster.
   podManagementPolicy: Parallel
-  # Before the next pod restarts, let etcd catch up and DNS caches learn this pod's new address.
-  minReadySeconds: 30
   selector:
     matchLabels: {{- include "distrilock.selector" . | nindent 6 }}
       {{- include "distrilock.storeLabels" . | nindent 6 }}
@@ -116,6 +114,11 @@ spec:
             timeoutSeconds: 5
           readinessProbe:
             httpGet: { path: /readyz, port: 13124, scheme: HTTPS }
+            {{- if ne $store "directory" }}
+            # DNS caches keep a pod's old address for 30 s. If the next pod stopped before then, clients could
+            # reach neither. minReadySeconds would delay only rollouts, not evictions.
+            initialDelaySeconds: 30
+            {{- end }}
             periodSeconds: 2
             failureThreshold: 5
           resources: {{ toJson .Values.resources }}
