@@ -250,8 +250,9 @@ Deno.test("generated credentials are replaced in an order that refuses no client
   await using api = new ApiServer();
   await api.start();
   await api.must(INSTALL);
-  const rotate = (step: string, more = "") =>
-    api.run(`${UPGRADE} --set 'rotation.step=${step},rotation.clients={app},rotation.ca=true${more}'`);
+  const rotation = (step: string, more = "") =>
+    `${UPGRADE} --set 'rotation.step=${step},rotation.clients={app},rotation.ca=true${more}'`;
+  const rotate = (step: string, more = "") => api.run(rotation(step, more));
   const letTimePass = () =>
     api.must(`kubectl patch secret distrilock-rotation -p '{"stringData":{"time":"0"}}'`);
   const read = async () => {
@@ -270,14 +271,14 @@ Deno.test("generated credentials are replaced in an order that refuses no client
   let previous = first;
   for (const [step, next] of [["trust", "switch"], ["switch", "retire"], ["retire"]]) {
     const acceptedBefore = (await api.secret("distrilock-access-keys"))["access-keys"]!;
-    equal((await rotate(step!)).errors, "");
+    await api.must(rotation(step!));
     const current = await read();
     // For a while, any pod may have the previous Secrets or the current ones.
     ok(acceptedBefore.includes(accessKeyDigest(current.accessKey).toString("hex")), step);
     ok(await accepts(api, previous.accessKey) && await accepts(api, adminKey), step);
     ok(previous.trusts(current.certificate) && current.trusts(previous.certificate), step);
     notDeepEqual(current.restartedFor, previous.restartedFor, "etcd loads its CAs again");
-    equal((await rotate(step!)).errors, "");
+    await api.must(rotation(step!));
     deepEqual(JSON.stringify(await read()), JSON.stringify(current), "a repeated step changes nothing");
     previous = current;
     if (!next) break;
