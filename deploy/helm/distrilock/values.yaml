@@ -34,7 +34,7 @@ replicas: null
 managedEtcd: false
 
 # Each client's permissions. The Secret NAME-client-CLIENT holds its client.json. "admin" and "status" are
-# always added, and the pods mount only the second.
+# always added, and the pods mount only the second. An empty string revokes a client.
 clients:
   app: "read,acquire:*"
 

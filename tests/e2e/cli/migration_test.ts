@@ -47,6 +47,7 @@ Deno.test("a number that looks like seconds causes one warning, which suggests a
   await using daemon = await startDaemon();
   const script = `import { connect } from "${CLIENT}";
     await using client = await connect("${daemon.url}");
+    await client.acquire("h", { ttl: 3_600_000 });
     for (const name of ["a", "b"]) await client.once(name, { every: 3600, ttl: "1800ms" }, () => {});
     await client.acquire("c", { maxHold: 30 }).catch(() => {});
     await (await client.lease("d", { ttl: "1h" })).renew(600);

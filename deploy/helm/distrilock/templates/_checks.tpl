@@ -21,7 +21,11 @@
   {{- end }}
 
   {{- $isSameDatabase := eq (get $installed "distrilock/database") (get $labels "distrilock/database") }}
+  {{- $hash := include "distrilock.databaseHash" $ }}
   {{- range (first .template.spec.containers).env }}
+    {{- if and $hash (eq .name "DATABASE_HASH") (ne .value $hash) }}
+      {{- $isSameDatabase = false }}
+    {{- end }}
     {{- if and (eq $store "external-etcd") (eq .name "DISTRILOCK_ETCD") }}
       {{- $endpoints := splitList "," .value }}
       {{- $isSameDatabase = false }}
@@ -36,6 +40,17 @@
 
   {{- if ne (empty .volumeClaimTemplates) (empty (include "distrilock.hasClaims" $)) }}
     {{- fail (printf "Kubernetes cannot change storage.keepHistory in place. Stop all pods first with: %s --cascade=foreground" $delete) }}
+  {{- end }}
+{{- end }}
+{{- end -}}
+
+{{/* A hash of the hosts and the database in the Secret's URL. Empty if the URL cannot be read from a Secret. */}}
+{{- define "distrilock.databaseHash" -}}
+{{- with .Values.postgres }}
+  {{- if and .existingSecret (not .url) }}
+    {{- with get ((lookup "v1" "Secret" $.Release.Namespace .existingSecret).data | default dict) .urlKey }}
+      {{- b64dec . | splitList "@" | last | splitList "?" | first | sha256sum }}
+    {{- end }}
   {{- end }}
 {{- end }}
 {{- end -}}

@@ -3,6 +3,7 @@
 {{- $hasClaims := include "distrilock.hasClaims" . }}
 {{- $postgres := .Values.postgres }}
 {{- $passwordKey := include "distrilock.postgresPasswordKey" . }}
+{{- $databaseHash := include "distrilock.databaseHash" . }}
 {{- include "distrilock.checkUpgrade" . }}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -52,6 +53,21 @@ spec:
         - name: distrilock
           image: {{ include "distrilock.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- if $databaseHash }}
+          # The Secret can change without an upgrade. A restarted pod would then grant the other pods' locks again.
+          command:
+            - sh
+            - -ec
+            - |
+              address=${DISTRILOCK_POSTGRES##*@}
+              if ! printf %s "${address%%\?*}" | sha256sum | grep -q "$DATABASE_HASH"; then
+                echo "The Secret {{ $postgres.existingSecret }} names another database than at the last upgrade. Change it back, or run" \
+                  "kubectl delete statefulset {{ $name }} --cascade=foreground, and then helm upgrade." >&2
+                exit 78
+              fi
+              exec distrilock "$@"
+            - sh
+          {{- end }}
           args: {{ prepend .Values.extraArgs "serve" | toJson }}
           # Options are variables, so that "kubectl exec … distrilock doctor" sees them too.
           env:
@@ -81,6 +97,9 @@ spec:
               {{- else }}
               valueFrom: { secretKeyRef: { name: {{ quote $postgres.existingSecret }}, key: {{ quote $postgres.urlKey }} } }
               {{- end }}
+            {{- with $databaseHash }}
+            - { name: DATABASE_HASH, value: {{ quote . }} }
+            {{- end }}
             - { name: DISTRILOCK_POSTGRES_LOSSLESS_FAILOVER, value: {{ quote $postgres.losslessFailover }} }
             {{- if $passwordKey }}
             - { name: DISTRILOCK_POSTGRES_PASSWORD_FILE, value: /run/secrets/postgres/{{ $passwordKey }} }
