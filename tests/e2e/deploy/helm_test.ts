@@ -238,21 +238,23 @@ Deno.test("the chart accepts the Secrets of PostgreSQL's operators", { ignore },
     }
     await api.must(`helm upgrade a ${CHART} --reuse-values --set replicas=1`);
   });
+});
 
-  await test.step("a pod refuses to start once its Secret names another database", async () => {
-    await api.must(`kubectl create secret generic moving --from-literal=uri=postgres://app:old@db/locks
+Deno.test("a pod refuses to start once its Secret names another database", { ignore }, async () => {
+  await using api = new ApiServer();
+  await api.start();
+  await api.must(`kubectl create secret generic moving --from-literal=uri=postgres://app:old@db/locks
       helm install e ${CHART} --set postgres.existingSecret=moving`);
-    const [server] = (await api.statefulSet("e-distrilock")).spec!.template.spec!.containers;
-    const hash = server!.env!.find(({ name }) => name === "DATABASE_HASH")!.value;
-    const script = server!.command![2]!.replace("exec distrilock", "echo started");
-    const start = (url: string) =>
-      api.run(`export DATABASE_HASH=${hash} DISTRILOCK_POSTGRES='${url}'\n${script}`);
-    match((await start("postgres://app:new@db/locks?sslmode=require")).output, /started/);
-    match((await start("postgres://app:old@db/other")).errors, /names another database/);
+  const [server] = (await api.statefulSet("e-distrilock")).spec!.template.spec!.containers;
+  const hash = server!.env!.find(({ name }) => name === "DATABASE_HASH")!.value;
+  const script = server!.command![2]!.replace("exec distrilock", "echo started");
+  const start = (url: string) =>
+    api.run(`export DATABASE_HASH=${hash} DISTRILOCK_POSTGRES='${url}'\n${script}`);
+  match((await start("postgres://app:new@db/locks?sslmode=require")).output, /started/);
+  match((await start("postgres://app:old@db/other")).errors, /names another database/);
 
-    await api.must(`kubectl patch secret moving -p '{"stringData":{"uri":"postgres://app:old@db2/locks"}}'`);
-    match((await api.run(`helm upgrade e ${CHART} --reuse-values`)).errors, /another database/);
-  });
+  await api.must(`kubectl patch secret moving -p '{"stringData":{"uri":"postgres://app:old@db2/locks"}}'`);
+  match((await api.run(`helm upgrade e ${CHART} --reuse-values`)).errors, /another database/);
 });
 
 /** Whether the servers' Secret has a key. */
