@@ -117,7 +117,7 @@ SUBJECT names the user or service. RULE grants permissions on lock names, as in 
       ]],
       run: async ({ operands }) => await (await import("./cli/access_key.ts")).accessKey(operands),
     },
-    ...(await import("./agents/commands.ts")).AGENT_COMMANDS,
+    ...(await import("../agents/commands.ts")).AGENT_COMMANDS,
   ];
 }
 
@@ -208,7 +208,7 @@ if (first === "doctor" && second === "--rival") {
   console.log(JSON.stringify(probeLock(rest)));
 } else if (first === "agents" && second === "--daemon") {
   // Internal mode: hooks and commands start a repository's claims daemon on demand.
-  const { runDaemon } = await import("./agents/daemon.ts");
+  const { runDaemon } = await import("../agents/daemon.ts");
   Deno.exit(await runDaemon(rest[0]!));
 } else {
   const isServe = first.startsWith("-") && !Object.values(PROGRAM_OPTIONS).flat().includes(first);

@@ -54,6 +54,7 @@ const SOURCES = [
   "deno.json",
   "deno.lock",
   "mod.ts",
+  "agents",
   "client",
   "deploy/systemd",
   "ffi",
@@ -61,11 +62,11 @@ const SOURCES = [
   "tools/npm",
 ];
 const RENEWAL_WORKER = "client/typescript/worker/distrilock_worker.ts";
-const SHELL_CHECK = "server/agents/changes.ts";
+const SHELL_CHECK = "agents/changes.ts";
 const DENO_ENTRY_POINTS = [
   "server/main.ts",
-  "server/agents/init.ts",
-  "server/agents/mcp.ts",
+  "agents/init.ts",
+  "agents/mcp.ts",
   SHELL_CHECK,
   "server/store/directory/nfs/nfs_worker.ts",
   "server/history/history_worker.ts",

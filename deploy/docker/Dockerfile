@@ -21,6 +21,7 @@ ENV DENO_USE_CGROUPS=1
 # Required by --etcd-managed.
 COPY --from=quay.io/coreos/etcd:v3.5.23 /usr/local/bin/etcd /usr/local/bin/
 COPY LICENSE deno.json deno.lock mod.ts ./
+COPY agents ./agents
 COPY client ./client
 COPY deploy/systemd ./deploy/systemd
 COPY deploy/docker/distrilock /usr/local/bin/
@@ -28,7 +29,7 @@ COPY ffi ./ffi
 COPY server ./server
 # Fetch dependencies at build time and verify them against deno.lock. --cached-only prevents later downloads.
 # Group 0 may write the data, because OpenShift runs an image under an arbitrary user of that group.
-RUN deno cache --frozen server/main.ts server/agents/mcp.ts server/agents/changes.ts server/agents/init.ts \
+RUN deno cache --frozen server/main.ts agents/mcp.ts agents/changes.ts agents/init.ts \
   && chmod -R a+rX /app \
   && chmod 755 /usr/local/bin/distrilock \
   && install -d -o 13123 -g 0 -m 0770 /var/lib/distrilock

@@ -59,7 +59,7 @@ export function saveSection(name: string, table: string): Promise<void> {
 
 /** Returns a sentence with the commit, the date and the machine. */
 export function describeRun(): string {
-  const isDirty = run("git", "status", "--porcelain", "--", "client", "ffi", "server") !== "";
+  const isDirty = run("git", "status", "--porcelain", "--", "agents", "client", "ffi", "server") !== "";
   const facts = [
     `Commit ${run("git", "rev-parse", "--short", "HEAD")}${isDirty ? " with local changes" : ""}`,
     new Date().toISOString().slice(0, 10),

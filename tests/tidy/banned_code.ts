@@ -13,7 +13,7 @@ const PURE =
   /^(?:client\/protocol\/|client\/typescript\/errors\.ts$|server\/lock\/|server\/jobs\/(?:alerts|runs|schedule)\.ts$|server\/api\/(?:native|protocol_handler|compat\/(?:original|godistlock)|rest\/openapi)\.ts$|server\/observe\/(?:health|metrics|name_classes|counters)\.ts$|server\/web\/(?:board|format)\.js$)/;
 
 /** Files that may use the console. */
-const CONSOLE_ALLOWED = /^(?:client\/cli\/|tools\/|server\/(?:main\.ts$|cli\/|agents\/)|examples\/|tests\/)/;
+const CONSOLE_ALLOWED = /^(?:client\/cli\/|tools\/|server\/(?:main\.ts$|cli\/)|agents\/|examples\/|tests\/)/;
 
 const EDGE = "an effect that the caller executes";
 const NOW = "the `now` argument";

@@ -89,6 +89,10 @@ export const LAYERS: readonly Layer[] = [
     ],
   },
   { scope: "server/cluster/", mayImport: ["server/", "client/protocol/", RESOLVER, TRANSPORT, "ffi/"] },
+  {
+    scope: "server/main.ts",
+    mayImport: ["server/", "agents/commands.ts", "agents/daemon.ts", "client/", "ffi/"],
+  },
   { scope: "server/*", mayImport: ["server/", "client/", "ffi/"] },
   {
     scope: "server/testing/",
@@ -96,9 +100,9 @@ export const LAYERS: readonly Layer[] = [
   },
   { scope: "server/cli/", mayImport: ["server/", "client/", "ffi/", "deploy/systemd/"] },
   {
-    scope: "server/agents/",
+    scope: "agents/",
     mayImport: [
-      "server/agents/",
+      "agents/",
       "server/lock/paths.ts",
       "server/net/socket.ts",
       "server/runtime/",
@@ -110,13 +114,16 @@ export const LAYERS: readonly Layer[] = [
   { scope: "tools/pictures.ts", mayImport: ["server/", "client/", "tests/", "mod.ts"] },
   {
     scope: "tools/npm/",
-    mayImport: ["tools/npm/", "client/cli/", "server/main.ts", "server/agents/hook.ts"],
+    mayImport: ["tools/npm/", "client/cli/", "server/main.ts", "agents/hook.ts"],
   },
   { scope: "tools/docs.ts", mayImport: ["tools/", "server/api/rest/openapi.ts"] },
   { scope: "tools/", mayImport: ["tools/", "client/protocol/version.ts"] },
   { scope: "examples/", mayImport: ["examples/", "mod.ts"] },
   // Tests also cover the examples and tools.
-  { scope: "tests/", mayImport: ["server/", "client/", "ffi/", "tests/", "tools/", "examples/", "mod.ts"] },
+  {
+    scope: "tests/",
+    mayImport: ["server/", "agents/", "client/", "ffi/", "tests/", "tools/", "examples/", "mod.ts"],
+  },
 ];
 
 /** Approved packages by import map name, with the paths that may import them. */
@@ -143,18 +150,18 @@ export const PACKAGES: Readonly<Record<string, readonly string[]>> = {
   "hono": ["server/api/rest/"],
   "hono/router/reg-exp-router": ["server/api/rest/"],
   "@opentelemetry/api": ["server/observe/tracing.ts", "tests/"],
-  "smol-toml": ["server/agents/toml.ts"],
+  "smol-toml": ["agents/toml.ts"],
   "typescript": ["tests/conformance/typescript_api_test.ts"],
-  "unbash": ["server/agents/shell.ts"],
+  "unbash": ["agents/shell.ts"],
   "yaml": ["tests/"],
-  "@modelcontextprotocol/sdk": ["server/agents/mcp.ts"],
+  "@modelcontextprotocol/sdk": ["agents/mcp.ts"],
   "@modelcontextprotocol/sdk/client/index.js": ["tests/"],
   "@modelcontextprotocol/sdk/client/stdio.js": ["tests/"],
-  "@modelcontextprotocol/sdk/server/mcp.js": ["server/agents/mcp.ts"],
-  "@modelcontextprotocol/sdk/server/stdio.js": ["server/agents/mcp.ts"],
-  "@modelcontextprotocol/sdk/shared/protocol.js": ["server/agents/mcp.ts"],
-  "@modelcontextprotocol/sdk/types.js": ["server/agents/mcp.ts", "tests/"],
-  "zod": ["server/agents/mcp.ts"],
+  "@modelcontextprotocol/sdk/server/mcp.js": ["agents/mcp.ts"],
+  "@modelcontextprotocol/sdk/server/stdio.js": ["agents/mcp.ts"],
+  "@modelcontextprotocol/sdk/shared/protocol.js": ["agents/mcp.ts"],
+  "@modelcontextprotocol/sdk/types.js": ["agents/mcp.ts", "tests/"],
+  "zod": ["agents/mcp.ts"],
 };
 
 /** Reports imports that violate the layers. */

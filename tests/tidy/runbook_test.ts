@@ -20,7 +20,7 @@ function searchable(source: string): string {
 }
 
 Deno.test("every message quoted in docs/runbook.md exists in the source", () => {
-  const sources = readTree().filter(({ path }) => /^(?:server|client|ffi)\/.*\.ts$/.test(path))
+  const sources = readTree().filter(({ path }) => /^(?:server|agents|client|ffi)\/.*\.ts$/.test(path))
     .map(({ text }) => searchable(text));
   const messages = quotedMessages(Deno.readTextFileSync(new URL("docs/runbook.md", ROOT)));
   ok(messages.length >= 10, `found only ${messages.length} messages`);

@@ -9,7 +9,7 @@ const [command, action, tool, extra] = globalThis.process.argv.slice(2);
 const isHook = command === "agents" && action === "hook" && extra === undefined;
 if (isHook && (tool === "claude" || tool === "codex" || tool === "gemini")) {
   const launcher = async () => (await import("./runtime.ts")).denoCommand("main");
-  import("../../server/agents/hook.ts").then(({ runHook }) => runHook(tool, launcher));
+  import("../../agents/hook.ts").then(({ runHook }) => runHook(tool, launcher));
 } else {
   // The computed specifier keeps the launcher out of this file's bundle.
   import(new URL("./launcher.ts", import.meta.url).href);

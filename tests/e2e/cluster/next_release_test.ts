@@ -30,7 +30,15 @@ const NUMBERS = {
 /** Copies the source tree, and raises every number by `step`. */
 function makeRelease(step = 1): Disposable & { readonly path: string; readonly main: string } {
   const tree = temporaryDirectory();
-  const parts = ["server", "ffi", "client/cli", "client/protocol", "client/typescript", "client/mod.ts"];
+  const parts = [
+    "server",
+    "agents",
+    "ffi",
+    "client/cli",
+    "client/protocol",
+    "client/typescript",
+    "client/mod.ts",
+  ];
   for (const part of [...parts, "client/deno.json", "deno.json", "deno.lock", "tests/support/faults"]) {
     cpSync(ROOT + part, `${tree.path}/${part}`, { recursive: true });
   }

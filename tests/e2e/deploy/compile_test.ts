@@ -92,7 +92,7 @@ Deno.test("the compile task includes every Deno worker script", () => {
     /[_/]worker\.ts$/.test(path)
   );
   // These modules are not workers, but are loaded the same way.
-  const lazy = ["server/agents/mcp.ts", "server/agents/changes.ts", "server/agents/init.ts"];
+  const lazy = ["agents/mcp.ts", "agents/changes.ts", "agents/init.ts"];
   const loaded = [...workers.filter((path) => !path.includes("/browser/")), ...lazy];
   deepEqual(loaded.toSorted(), included.toSorted());
   for (const path of included) ok(Deno.statSync(new URL(path, ROOT)).isFile);

@@ -6,10 +6,10 @@
  */
 import { timingSafeEqual } from "node:crypto";
 import { setTimeout as delay } from "node:timers/promises";
-import { EXIT_CODES, UsageError } from "../../client/cli/command.ts";
-import { LockError } from "../../client/typescript/errors.ts";
-import { isDisconnect } from "../net/socket.ts";
-import { writeAll } from "../runtime/write_all.ts";
+import { EXIT_CODES, UsageError } from "../client/cli/command.ts";
+import { LockError } from "../client/typescript/errors.ts";
+import { isDisconnect } from "../server/net/socket.ts";
+import { writeAll } from "../server/runtime/write_all.ts";
 import { ALREADY_RUNNING } from "./connect.ts";
 import { readOptional, stateFile } from "./repository.ts";
 import { recordNamespace } from "./sandbox.ts";

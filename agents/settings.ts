@@ -4,9 +4,9 @@
  * @module
  */
 import { resolve } from "node:path";
-import { type OptionSpec, ParsedArgs, UsageError } from "../../client/cli/command.ts";
-import { readServers, type Servers } from "../../client/cli/session.ts";
-import { lockNameFault } from "../../client/protocol/names.ts";
+import { type OptionSpec, ParsedArgs, UsageError } from "../client/cli/command.ts";
+import { readServers, type Servers } from "../client/cli/session.ts";
+import { lockNameFault } from "../client/protocol/names.ts";
 import { git } from "./git.ts";
 import { readOptional, stateFile } from "./repository.ts";
 

@@ -1,6 +1,6 @@
 // Editing Codex's config.toml.
 import { equal, throws } from "node:assert/strict";
-import { editToml } from "../../../../server/agents/toml.ts";
+import { editToml } from "../../../agents/toml.ts";
 
 const SERVER = { command: "distrilock", args: ["mcp"] };
 const TABLE = '[mcp_servers.distrilock]\ncommand = "distrilock"\nargs = ["mcp"]\n';

@@ -4,10 +4,10 @@
  *
  * @module
  */
-import { UsageError } from "../../client/cli/command.ts";
-import { durationText } from "../../client/protocol/duration.ts";
-import { LockError } from "../../client/typescript/errors.ts";
-import { assert, assertNever } from "../runtime/assert.ts";
+import { UsageError } from "../client/cli/command.ts";
+import { durationText } from "../client/protocol/duration.ts";
+import { LockError } from "../client/typescript/errors.ts";
+import { assert, assertNever } from "../server/runtime/assert.ts";
 import { History } from "./history.ts";
 import { Hosts, type SavedHosts } from "./hosts.ts";
 import {

@@ -1,7 +1,7 @@
 // The rules of agents' claims: conflicts, the queue, deadlocks, the end of a turn, and notices.
 import { deepEqual, equal, match } from "node:assert/strict";
-import type { Claim } from "../../../../server/agents/messages.ts";
-import { ClaimTable } from "../../../../server/agents/claims.ts";
+import type { Claim } from "../../../agents/messages.ts";
+import { ClaimTable } from "../../../agents/claims.ts";
 
 const DAY_MS = 86_400_000;
 /** An `idleBefore` at which no agent is idle. */

@@ -3,8 +3,8 @@
  *
  * @module
  */
-import { type Command, EXIT_CODES, type ParsedArgs, UsageError } from "../../client/cli/command.ts";
-import { age, OUTPUT_OPTION, printMessage, printResult, table } from "../../client/cli/output.ts";
+import { type Command, EXIT_CODES, type ParsedArgs, UsageError } from "../client/cli/command.ts";
+import { age, OUTPUT_OPTION, printMessage, printResult, table } from "../client/cli/output.ts";
 import { ClaimsError, send } from "./connect.ts";
 import { entriesOf, git } from "./git.ts";
 import { runHook, TOOLS } from "./hook.ts";

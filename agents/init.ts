@@ -20,8 +20,8 @@ import {
 import { delimiter, dirname, join, relative, resolve } from "node:path";
 import { fileURLToPath } from "node:url";
 import { isDeepStrictEqual } from "node:util";
-import { type ParsedArgs, UsageError } from "../../client/cli/command.ts";
-import { printData, printMessage } from "../../client/cli/output.ts";
+import { type ParsedArgs, UsageError } from "../client/cli/command.ts";
+import { printData, printMessage } from "../client/cli/output.ts";
 import { denoLauncher } from "./connect.ts";
 import { git } from "./git.ts";
 import { OWN_TOOLS, type Tool, TOOLS } from "./hook.ts";

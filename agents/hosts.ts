@@ -8,7 +8,7 @@
  * @module
  */
 import process from "node:process";
-import { readProcess } from "../../client/cli/child.ts";
+import { readProcess } from "../client/cli/child.ts";
 import { type Caller, sessionOf } from "./messages.ts";
 
 interface Processes {

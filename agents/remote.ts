@@ -6,14 +6,14 @@
  */
 import { posix } from "node:path";
 import { isDeepStrictEqual } from "node:util";
-import type { Client } from "../../client/typescript/client.ts";
-import { connectTo, type Servers } from "../../client/cli/session.ts";
-import { LockError, LockLostError } from "../../client/typescript/errors.ts";
-import type { Lock } from "../../client/typescript/lock.ts";
-import type { Party } from "../../client/protocol/messages.ts";
-import { lockNameFault } from "../../client/protocol/names.ts";
-import { clientText, replaceInvalidCharacters } from "../../client/protocol/text.ts";
-import { ancestors, isAtOrAbove } from "../lock/paths.ts";
+import type { Client } from "../client/typescript/client.ts";
+import { connectTo, type Servers } from "../client/cli/session.ts";
+import { LockError, LockLostError } from "../client/typescript/errors.ts";
+import type { Lock } from "../client/typescript/lock.ts";
+import type { Party } from "../client/protocol/messages.ts";
+import { lockNameFault } from "../client/protocol/names.ts";
+import { clientText, replaceInvalidCharacters } from "../client/protocol/text.ts";
+import { ancestors, isAtOrAbove } from "../server/lock/paths.ts";
 import type { Claim, ListedClaim } from "./messages.ts";
 import { agentName, asLine } from "./text.ts";
 
