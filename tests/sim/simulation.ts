@@ -14,7 +14,7 @@ import { createApplication, type SimulatedApplication } from "./application.ts";
 import { Cluster, type StoreKind, STORES } from "./cluster.ts";
 import { ExternalProgram } from "./external_program.ts";
 import { FAULTS } from "./faults.ts";
-import { LegacyClients } from "./legacy_clients.ts";
+import { LegacyClients } from "./original_clients.ts";
 import { World } from "./world.ts";
 
 /** The total length of the rounds. */

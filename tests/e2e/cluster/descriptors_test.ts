@@ -11,7 +11,7 @@ import {
   temporaryDirectory,
 } from "../../support/daemon/daemon.ts";
 import { openSockets } from "../../support/daemon/descriptors.ts";
-import { connectGob, connectJson, type LegacyPeer } from "../../support/daemon/legacy_peer.ts";
+import { connectGob, connectJson, type LegacyPeer } from "../../support/daemon/original_peer.ts";
 import { RawWebSocket } from "../../support/daemon/raw_web_socket.ts";
 import { eventually } from "../../support/eventually.ts";
 

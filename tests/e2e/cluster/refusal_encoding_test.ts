@@ -5,7 +5,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "../../../client/mod.ts";
 import { CLOSE_TIMEOUT_MS } from "../../../server/net/socket.ts";
 import { type DaemonAddress, startDaemon, startOnEtcd } from "../../support/daemon/daemon.ts";
-import { connectGob, connectGobWebSocket, LEGACY_CLIENTS } from "../../support/daemon/legacy_peer.ts";
+import { connectGob, connectGobWebSocket, LEGACY_CLIENTS } from "../../support/daemon/original_peer.ts";
 import { withLimit } from "../../support/daemon/limits.ts";
 import { RawWebSocket } from "../../support/daemon/raw_web_socket.ts";
 import { FakeEtcd } from "../../support/etcd/fake_etcd.ts";

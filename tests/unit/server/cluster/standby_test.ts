@@ -7,7 +7,7 @@ import { testAccessKey, writeAccessKeys } from "../../../support/daemon/access_k
 import { hasOpenssl, makeCertificates } from "../../../support/daemon/certificates.ts";
 import { scrape, temporaryDirectory } from "../../../support/daemon/daemon.ts";
 import { eventually, within } from "../../../support/eventually.ts";
-import { connectGob } from "../../../support/daemon/legacy_peer.ts";
+import { connectGob } from "../../../support/daemon/original_peer.ts";
 import { connectRaw } from "../../../support/daemon/raw_peer.ts";
 import { TestCluster } from "../../../support/etcd/test_cluster.ts";
 

@@ -58,7 +58,7 @@ const gobClient: Try = async ({ tcpPort }, work) => {
   const { hex, messages: [request] } = readVectors<
     { name: string; hex: string; messages: readonly object[] }
   >(
-    "legacy_gob.json",
+    "original_gob.json",
   ).find(({ name }) => name === "a stream from a program that has already encoded 100 types")!;
   const success = new GobEncoder().encode(
     JSON.stringify({ ...request, Result: 2, Reason: "", IsLocked: true }),

@@ -4,7 +4,7 @@
  *
  * @module
  */
-import { GobPeer, type LegacyCommand } from "../support/daemon/legacy_peer.ts";
+import { GobPeer, type LegacyCommand } from "../support/daemon/original_peer.ts";
 import type { Cluster, Server } from "./cluster.ts";
 import { type Endpoint, TCP_PORT } from "./network.ts";
 import { Host, Process } from "./world.ts";

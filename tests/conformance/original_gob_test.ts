@@ -17,7 +17,7 @@ interface GobVector {
   readonly hex: string;
 }
 
-const VECTORS = readVectors<GobVector>("legacy_gob.json");
+const VECTORS = readVectors<GobVector>("original_gob.json");
 const SESSION = VECTORS.find(({ name }) => name === "a connection from acquire to peek")!;
 
 /** The result fields of the session's responses. Each response first echoes its request. */

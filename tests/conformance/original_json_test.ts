@@ -9,7 +9,7 @@ import { OPCODE, RawWebSocket, webSocketBytes } from "../support/daemon/raw_web_
 import { testScenarios } from "./scenario.ts";
 import { withLimit } from "../support/daemon/limits.ts";
 
-testScenarios("legacy_json.json");
+testScenarios("original_json.json");
 
 async function connectTo(address: DaemonAddress): Promise<RawWebSocket> {
   return await RawWebSocket.connect(address, "/distrilock");

@@ -14,7 +14,7 @@ import {
 } from "../../support/daemon/daemon.ts";
 import { eventually, pause, within } from "../../support/eventually.ts";
 import { FakeEtcd } from "../../support/etcd/fake_etcd.ts";
-import { connectGob, connectJson, GobPeer, type LegacyPeer } from "../../support/daemon/legacy_peer.ts";
+import { connectGob, connectJson, GobPeer, type LegacyPeer } from "../../support/daemon/original_peer.ts";
 import { withLimits } from "../../support/daemon/limits.ts";
 import { RestPeer } from "../../support/daemon/rest_peer.ts";
 

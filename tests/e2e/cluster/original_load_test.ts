@@ -2,7 +2,7 @@
 // limit. The daemons need 6 GB of memory, below which they lower their connection limits.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { type DaemonAddress, scrape, startDaemonProcess } from "../../support/daemon/daemon.ts";
-import { LEGACY_CLIENTS, type LegacyCommand, type LegacyPeer } from "../../support/daemon/legacy_peer.ts";
+import { LEGACY_CLIENTS, type LegacyCommand, type LegacyPeer } from "../../support/daemon/original_peer.ts";
 
 const CLIENT_COUNT = 2_000;
 const ROUNDS = 3;

@@ -72,7 +72,7 @@ class JsonPeer extends LegacyPeer {
 }
 
 const STREAM = Buffer.from(
-  readVectors<{ name: string; hex: string }>("legacy_gob.json")
+  readVectors<{ name: string; hex: string }>("original_gob.json")
     .find(({ name }) => name === "a connection from acquire to peek")!.hex,
   "hex",
 );
