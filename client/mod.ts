@@ -14,7 +14,7 @@
  * @module
  */
 export { type ClientOptions, connect, type ConnectOptions, createClient } from "./typescript/connect.ts";
-export type { WebSocketLike, WebSocketMaker } from "./typescript/transport/websocket.ts";
+export type { WebSocketConstructor, WebSocketLike } from "./typescript/transport/websocket.ts";
 export type {
   Administrator,
   BreakOptions,
@@ -22,10 +22,10 @@ export type {
   ConnectedClient,
   HistoryOptions,
   JobContext,
+  JobResult,
   ListOptions,
   NamedParty,
   OnceOptions,
-  OnceResult,
   Requester,
   RequestOptions,
   Snapshot,
@@ -64,7 +64,6 @@ export type {
   BackupSummary,
   ClientProfile,
   CycleParty,
-  DaemonStatus,
   EtcdMemberHealth,
   EventName,
   ExplainedHolder,
@@ -97,6 +96,7 @@ export type {
   RecoveryStatus,
   ServerHealth,
   ServerPeriod,
+  ServerStatus,
   SessionState,
   TopPage,
   ValueBlock,
@@ -104,7 +104,6 @@ export type {
 export type { HistoryOutcome } from "./protocol/history.ts";
 export type { Mode, ModeName } from "./protocol/modes.ts";
 export {
-  STEAL_MS,
   WebLock,
   type WebLockInfo,
   type WebLockMode,

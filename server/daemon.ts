@@ -274,7 +274,7 @@ function resourcesOf(libc: Libc | undefined): Resources {
  * not affect the others.
  */
 export class Reloads {
-  readonly counts = { done: 0, failed: 0 };
+  readonly counts = { ok: 0, failed: 0 };
   readonly parts = new Map<string, () => void | Promise<void>>();
 
   /** Registers a component. On failure, `reload` must throw and keep the previous state. */
@@ -288,13 +288,13 @@ export class Reloads {
       if (only !== undefined && part !== only) continue;
       try {
         await reload();
-        this.counts.done++;
+        this.counts.ok++;
         log.info("daemon.reloaded", { part });
-        audit.record("config.reload", { part, done: true });
+        audit.record("config.reload", { part, ok: true });
       } catch (error) {
         this.counts.failed++;
         log.error("daemon.reload_failed", { part, error });
-        audit.record("config.reload", { part, done: false });
+        audit.record("config.reload", { part, ok: false });
       }
     }
   }

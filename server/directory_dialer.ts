@@ -120,7 +120,7 @@ async function connectTo(
 ): Promise<Socket | undefined> {
   const isLocal = localId !== undefined;
   if (tls) throw unsupported("its server uses TLS. Use connect() with the address of that server.");
-  const attempt = (address: NetConnectOpts) => {
+  const tryConnect = (address: NetConnectOpts) => {
     const { promise, resolve } = Promise.withResolvers<Socket | undefined>();
     const socket = connect(address).unref();
     // "close" follows every error, and the caller then looks the daemon up again.
@@ -129,13 +129,13 @@ async function connectTo(
     const limit = isLocal ? signal : AbortSignal.any([signal, AbortSignal.timeout(REMOTE_CONNECT_MS)]);
     return promise.finally(onAbort(limit, () => socket.destroy()));
   };
-  const local = path !== undefined && mayUseUnixSocket(path) ? await attempt({ path }) : undefined;
+  const local = path !== undefined && mayUseUnixSocket(path) ? await tryConnect({ path }) : undefined;
   if (local || signal.aborted) return local;
   if (Deno.permissions.querySync({ name: "net", host: `${host}:${port}` }).state !== "granted") {
     if (path !== undefined && mayUseUnixSocket(path)) return undefined;
     throw unsupported(`connecting to its server requires --allow-net=${host}.`);
   }
-  return await attempt({ host, port, noDelay: true });
+  return await tryConnect({ host, port, noDelay: true });
 }
 
 /** Resolves once a helper daemon has started, and rejects with its startup error. */

@@ -17,7 +17,7 @@ const ADDRESS = "distrilock://lock-directory";
 export interface DirectoryOptions extends
   Pick<
     ConnectOptions,
-    "name" | "host" | "prefix" | "reason" | "labels" | "accessKey" | "connectTimeoutMs"
+    "name" | "host" | "prefix" | "reason" | "labels" | "accessKey" | "connectTimeout"
   > {
   /**
    * How long this process has to reconnect when the directory's daemon is replaced. That needs the event
@@ -29,7 +29,7 @@ export interface DirectoryOptions extends
   /** Create no lock files, which only external programs need. Default: only without FFI. */
   readonly noLockFiles?: boolean | undefined;
   /** Keep unused lock files instead of deleting them. Default: false. */
-  readonly keepFiles?: boolean | undefined;
+  readonly keepLockFiles?: boolean | undefined;
   /**
    * Open the directory even if mutual exclusion is not guaranteed, for example on a file system without lock
    * support. Default: false.
@@ -74,10 +74,10 @@ export async function openDirectory(directory: string, options: DirectoryOptions
   if (checkDenoVersion() && !Deno.build.standalone) {
     throw new Error(`Cannot open ${directory}: ${checkDenoVersion()}`);
   }
-  const { libc, noLockFiles, keepFiles, force, grace = GRACE_MS_DEFAULT, ...clientOptions } = options;
+  const { libc, noLockFiles, keepLockFiles, force, grace = GRACE_MS_DEFAULT, ...clientOptions } = options;
   const flags = libc === undefined ? [] : [`--libc=${libc}`];
   if (noLockFiles) flags.push("--no-lock-files");
-  if (keepFiles) flags.push("--keep-files");
+  if (keepLockFiles) flags.push("--keep-lock-files");
   if (force) flags.push("--force");
   // Make the path absolute now, because the working directory may change. `resolve` is unsuitable because it
   // would change the meaning of `symlink/..`.

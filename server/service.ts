@@ -25,7 +25,7 @@ import type { Guarantee, RecoveryStatus } from "../client/protocol/messages.ts";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
 import type { Transport, TransportEvents } from "../client/typescript/transport/transport.ts";
 import { TextHandler } from "./api/compat/godistlock.ts";
-import { LegacyHandler } from "./api/compat/original.ts";
+import { OriginalHandler } from "./api/compat/original.ts";
 import { ProxiedHandler } from "./api/compat/original_proxied.ts";
 import { Dispatcher } from "./api/dispatcher.ts";
 import { NativeHandler, type NativeOptions } from "./api/native.ts";
@@ -167,7 +167,7 @@ export interface OpenedStore {
   readonly queryStandbys?: QueryStandbys;
   readonly daemons?: Daemons;
   /** On a standby, replaces the handler of the original distrilock's protocol. */
-  readonly createProxy?: Protocols["legacy"];
+  readonly createProxy?: Protocols["original"];
   /** Returns the number of connections that this daemon forwards. */
   readonly forwardedCount?: () => number;
 }
@@ -276,7 +276,7 @@ export class Service {
       backups: new Backups({ sessions, records: jobs.records, serverName: context.serverName, log }),
     });
     const protocols = createProtocols(context, { sessions, dispatcher, leases });
-    this.#protocols = { ...protocols, legacy: opened.createProxy ?? protocols.legacy };
+    this.#protocols = { ...protocols, original: opened.createProxy ?? protocols.original };
   }
 
   /**
@@ -769,6 +769,6 @@ function createProtocols(
   return {
     native: (channel) => new NativeHandler(options, channel),
     text: (channel) => new TextHandler({ sessions, textSilenceMs }, channel),
-    legacy: (channel, upgrade) => new LegacyHandler({ sessions, access: upgrade?.access }, channel),
+    original: (channel, upgrade) => new OriginalHandler({ sessions, access: upgrade?.access }, channel),
   };
 }

@@ -4,7 +4,7 @@ labels: [bug]
 body:
   - type: markdown
     attributes:
-      value: Remove access keys and lock keys from everything that you paste.
+      value: Remove access keys and lease keys from everything that you paste.
   - type: textarea
     id: problem
     attributes:

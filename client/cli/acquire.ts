@@ -70,7 +70,7 @@ export async function acquire(args: ParsedArgs): Promise<number> {
 async function handOver(lease: Lease, keyFile: string | undefined, signal: AbortSignal): Promise<void> {
   try {
     if (keyFile === undefined && !await printData(keyText(lease))) {
-      throw new UsageError("Cannot print the lock key: standard output is closed.");
+      throw new UsageError("Cannot print the lease key: standard output is closed.");
     }
     signal.throwIfAborted();
     if (keyFile !== undefined) writeKeyFile(keyFile, keyText(lease));
@@ -80,7 +80,7 @@ async function handOver(lease: Lease, keyFile: string | undefined, signal: Abort
   }
 }
 
-/** Formats the lock key and details as `NAME=value` lines that shells, systemd and CI systems can load. */
+/** Formats the lease key and details as `NAME=value` lines that shells, systemd and CI systems can load. */
 function keyText(lease: Lease): string {
   return assignments({ DISTRILOCK_KEY: lease.key }) + detailsText(lease);
 }
@@ -251,7 +251,7 @@ function readReference(args: ParsedArgs): LeaseReference | undefined {
       : { key, name };
     if (reference) return { ...reference, token: token ?? reference.token };
     throw new UsageError(
-      'No lock key found. Pass --key-file PATH, or export the DISTRILOCK_KEY printed by "distrilock acquire".',
+      'No lease key found. Pass --key-file PATH, or export the DISTRILOCK_KEY printed by "distrilock acquire".',
     );
   }
   let text: string;

@@ -141,9 +141,9 @@ const KEY_OPTIONS: readonly OptionSpec[] = [
     name: "key-file",
     value: "PATH",
     isPath: true,
-    help: "Read the lock key, name and token from this file, written by acquire",
+    help: "Read the lease key, name and token from this file, written by acquire",
   },
-  { name: "key", value: "KEY", help: "The lock key, if there is no --key-file (default $DISTRILOCK_KEY)" },
+  { name: "key", value: "KEY", help: "The lease key, if there is no --key-file (default $DISTRILOCK_KEY)" },
   {
     name: "token",
     value: "N",
@@ -383,7 +383,7 @@ Exits with CMD's exit code after SIGINT, SIGTERM or SIGQUIT, or if CMD cannot be
     description:
       `Waits for the lock and exits with 0, leaving it held as a lease until you run "release" or the TTL expires. Use this to hold a lock across CI steps or service hooks. For a single command, prefer "lock".
 
-Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the fencing token) as shell assignments to --key-file or standard output. "renew" and "release" need the lock key, the same servers, and an access key for the same subject.`,
+Writes DISTRILOCK_KEY (the lease key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the fencing token) as shell assignments to --key-file or standard output. "renew" and "release" need the lease key, the same servers, and an access key for the same subject.`,
     options: [
       { name: "ttl", value: "TIME", help: "Expire the lock after this time unless it is renewed" },
       {
@@ -391,13 +391,13 @@ Writes DISTRILOCK_KEY (the lock key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the 
         value: "PATH",
         isPath: true,
         help:
-          "Write the lock key to this file (mode 0600) instead of standard output; replaces an existing file unless its lock is still held",
+          "Write the lease key to this file (mode 0600) instead of standard output; replaces an existing file unless its lock is still held",
       },
       {
         name: "key",
         value: "KEY",
         help:
-          "Use this lock key instead of a random one; if it already has the lock, extend that to at least --ttl",
+          "Use this lease key instead of a random one; if it already has the lock, extend that to at least --ttl",
       },
       ATTEMPT_OPTION,
       MODE_OPTION,
@@ -495,7 +495,7 @@ ${PATTERN_HELP}`,
     operands: "[PATTERN]",
     summary: "Show who held and waited for locks, and how that ended",
     description:
-      `Lists holds and waits by the time of their request, with the server's restarts in between. BEHIND is the client that was in the way when the request arrived. A message on standard error says if entries may be missing.
+      `Lists holds and waits by the time of their request, with the server's restarts in between. BLOCKER is the client that was in the way when the request arrived. A message on standard error says if entries may be missing.
 
 A TIME is a duration before now (2h), a local time (03:00 or "2027-01-31 03:00:15") or an ISO 8601 timestamp. With -o wide, times have milliseconds.
 
@@ -551,7 +551,7 @@ ${PATTERN_HELP}`,
     operands: "[PATTERN]",
     summary: "Stream lock events",
     description:
-      `Prints events for locks that match PATTERN until interrupted: waiting, granted, converted, released, lost, broken and gave-up. A resync event means that the reader fell behind and events were dropped; run ls for the current state. For JSON output, use -o jsonl.
+      `Prints events for locks that match PATTERN until interrupted: waiting, granted, converted, released, lost, broken and abandoned. A resync event means that the reader fell behind and events were dropped; run ls for the current state. For JSON output, use -o jsonl.
 
 ${PATTERN_HELP}`,
     options: QUERY_OPTIONS,

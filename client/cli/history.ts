@@ -30,7 +30,7 @@ const HEADINGS = [
   "CLIENT",
   "CREATED BY",
   "WAITED",
-  "BEHIND",
+  "BLOCKER",
   "HELD",
   "ENDED",
   "OUTCOME",
@@ -214,7 +214,7 @@ function historyTable(page: HistoryPage, name: string | undefined, options: Tabl
   const hasKinds = entries.some(({ kind }) => kind);
   const timeOf = (ms: number) => timeText(ms, options.nowMs, options.isWide);
   const rows = entries.map((entry): Row => {
-    const { requested, ended, waited, held, behind, slot } = entry;
+    const { requested, ended, waited, held, blocker, slot } = entry;
     const mode = slot === undefined ? entry.mode + (entry.tree ? " tree" : "") : `slot ${slot}`;
     return {
       time: requested,
@@ -225,8 +225,9 @@ function historyTable(page: HistoryPage, name: string | undefined, options: Tabl
       CLIENT: clientText(entry.client, entry.session),
       "CREATED BY": entry.creator && clientText(entry.creator),
       WAITED: waited > 0 ? elapsedText(waited) : "",
-      BEHIND: behind &&
-        clientText(behind.client, behind.session) + (behind.name === entry.name ? "" : ` on ${behind.name}`),
+      BLOCKER: blocker &&
+        clientText(blocker.client, blocker.session) +
+          (blocker.name === entry.name ? "" : ` on ${blocker.name}`),
       HELD: held === undefined ? "" : elapsedText(held),
       ENDED: ended === undefined ? "" : timeText(ended, requested, options.isWide),
       OUTCOME: outcomeText(entry),

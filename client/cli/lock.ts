@@ -187,10 +187,10 @@ export function connectOptions(
   { times, everyMs, isQuiet }: LockPlan,
   { waiting }: CommandSignals,
 ): ClientOptions {
-  const connectTimeoutMs = defaultConnectTimeout(everyMs);
+  const connectTimeout = defaultConnectTimeout(everyMs);
   // `once` is expected to wait out a daemon outage. Stay quiet, because cron mails any output.
   isQuiet ||= everyMs !== undefined;
-  return { grace: times.graceMs, reconnect: true, signal: waiting, connectTimeoutMs, isQuiet };
+  return { grace: times.graceMs, reconnect: true, signal: waiting, connectTimeout, isQuiet };
 }
 
 const EXIT_SIGNALS: readonly NodeJS.Signals[] = ["SIGINT", "SIGTERM", "SIGQUIT", "SIGBREAK"];
@@ -623,12 +623,12 @@ async function followConnection(
       if (!isDraining) supervisor.clearDrainDeadline();
       printMessage(`Reconnected to ${event.server}.${lock.signal.aborted ? "" : " The lock is still held."}`);
     } else if (event.type === "draining") {
-      const soon = durationText(Math.ceil(event.closesInMs / 1_000) * 1_000);
+      const soon = durationText(Math.ceil(event.closesIn / 1_000) * 1_000);
       printMessage(
         `${event.server} is shutting down. The command will be terminated and its lock released within ${soon}.`,
       );
       isDraining = true;
-      supervisor.setDrainDeadline(event.closesInMs);
+      supervisor.setDrainDeadline(event.closesIn);
     }
   }
 }

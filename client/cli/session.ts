@@ -18,7 +18,7 @@ import { type ParsedArgs, UsageError } from "./command.ts";
 import { printMessage, process } from "./output.ts";
 
 /** Connection defaults for one-off queries, which fail fast because a user is waiting. */
-export const QUERY_DEFAULTS = { reconnect: false, connectTimeoutMs: 2_000, queryOnly: true } as const;
+export const QUERY_DEFAULTS = { reconnect: false, connectTimeout: 2_000, queryOnly: true } as const;
 /** Delay before a slow connection attempt is reported on a terminal. */
 const SLOW_NOTICE_MS = 1_000;
 /** The delay without a terminal, long enough that a daemon restart does not trigger cron mail. */
@@ -46,7 +46,7 @@ export const LOCK_CONNECT_TIMEOUT_MS = 60_000;
 
 /** Connection options chosen by the command rather than by the user. */
 export type ClientOptions =
-  & Pick<ConnectOptions, "name" | "grace" | "reconnect" | "signal" | "connectTimeoutMs">
+  & Pick<ConnectOptions, "name" | "grace" | "reconnect" | "signal" | "connectTimeout">
   & {
     /** The command acquires no locks, so a draining daemon still accepts it. */
     readonly queryOnly?: boolean;
@@ -84,7 +84,7 @@ export async function connectTo(
     accessKey,
     ca,
     ...options,
-    connectTimeoutMs: connectTimeoutMs ?? options.connectTimeoutMs ?? LOCK_CONNECT_TIMEOUT_MS,
+    connectTimeout: connectTimeoutMs ?? options.connectTimeout ?? LOCK_CONNECT_TIMEOUT_MS,
   }, { queryOnly: queryOnly || undefined, omitsAdvice: true });
   return await (options.reconnect ? reportIfSlow(connecting, { addresses, isQuiet }) : connecting);
 }

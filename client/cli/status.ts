@@ -3,7 +3,7 @@
  *
  * @module
  */
-import type { DaemonStatus, EtcdMemberHealth, Health, PostgresHealth } from "../protocol/messages.ts";
+import type { EtcdMemberHealth, Health, PostgresHealth, ServerStatus } from "../protocol/messages.ts";
 import { EXIT_CODES, type ParsedArgs } from "./command.ts";
 import { age, layOut, printResult, table, type TableOptions } from "./output.ts";
 import { withClient } from "./session.ts";
@@ -26,14 +26,14 @@ export async function status(args: ParsedArgs): Promise<number> {
   return args.has("check") && health.state !== "healthy" ? EXIT_CODES.nothing : EXIT_CODES.ok;
 }
 
-function recoveryText({ recovery }: DaemonStatus): string {
+function recoveryText({ recovery }: ServerStatus): string {
   if (!recovery) return "";
   const { at, cause, resumesIn, message } = recovery;
   const last = `Last recovery: ${new Date(at).toISOString()} (${cause}).`;
   return resumesIn > 0 ? `${last} Grants resume in ${age(resumesIn)}.\n${message}\n` : `${last}\n`;
 }
 
-function summaryText(found: DaemonStatus, health: Health, { isWide, width }: TableOptions): string {
+function summaryText(found: ServerStatus, health: Health, { isWide, width }: TableOptions): string {
   const { counts, limits, uptime, draining, recovery: _, ...plain } = found;
   const { state, failuresTolerated } = health;
   const rows: Record<string, unknown> = {

@@ -205,13 +205,13 @@ func TestLeadReturnsTheLeadersError(t *testing.T) {
 
 func TestOnceRepeatsAfterPanic(t *testing.T) {
 	ctx, c := newClient(t, Config{})
-	job := Job{Schedule: "0 0 1 1 *"}
+	job := JobSchedule{Schedule: "0 0 1 1 *"}
 	func() {
 		defer func() { _ = recover() }()
-		c.Once(ctx, "job", job, func(context.Context, Run) error { panic("boom") })
+		c.Once(ctx, "job", job, func(context.Context, JobContext) error { panic("boom") })
 	}()
 	attempt := 0
-	_, err := c.Once(ctx, "job", job, func(_ context.Context, run Run) error {
+	_, err := c.Once(ctx, "job", job, func(_ context.Context, run JobContext) error {
 		attempt = run.Attempt
 		return nil
 	})
@@ -268,7 +268,7 @@ func TestDeadlineNamesTheHolder(t *testing.T) {
 			return err
 		},
 		func(ctx context.Context) error {
-			_, err := c.Once(ctx, "b", Job{Schedule: "0 0 1 1 *"}, nil)
+			_, err := c.Once(ctx, "b", JobSchedule{Schedule: "0 0 1 1 *"}, nil)
 			return err
 		},
 	} {

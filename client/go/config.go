@@ -60,7 +60,7 @@ type Config struct {
 // settings is a validated Config with its defaults.
 type settings struct {
 	servers        []server
-	identity       Identity
+	identity       ClientProfile
 	prefix         string
 	grace          time.Duration // 0 for none
 	connectTimeout time.Duration
@@ -79,7 +79,7 @@ func (c Config) resolve() (*settings, error) {
 	}
 	host, _ := os.Hostname() // Without a name, the server shows our address.
 	s := &settings{
-		identity:       Identity{Name: cmp.Or(c.Name, filepath.Base(os.Args[0])), Host: host, PID: os.Getpid()},
+		identity:       ClientProfile{Name: cmp.Or(c.Name, filepath.Base(os.Args[0])), Host: host, PID: os.Getpid()},
 		prefix:         c.Prefix,
 		grace:          max(cmp.Or(c.Grace, defaultGrace), 0),
 		connectTimeout: cmp.Or(c.ConnectTimeout, defaultConnectTimeout),

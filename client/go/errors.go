@@ -65,15 +65,15 @@ type Error struct {
 
 // Party describes a holder or waiter.
 type Party struct {
-	Client Identity          `json:"client"`
+	Client ClientProfile     `json:"client"`
 	Mode   Mode              `json:"mode"`
 	Token  int64             `json:"token"` // 0 for a waiter
 	Reason string            `json:"reason"`
 	Labels map[string]string `json:"labels"`
 }
 
-// Identity is how a client has described itself.
-type Identity struct {
+// ClientProfile is how a client has described itself.
+type ClientProfile struct {
 	Name string `json:"name,omitempty"`
 	Host string `json:"host,omitempty"`
 	PID  int    `json:"pid,omitempty"`

@@ -84,8 +84,8 @@ func ExampleClient_Once() {
 	}
 	defer client.Close()
 
-	yearly := distrilock.Job{Schedule: "0 3 1 1 *", TimeZone: "Europe/Berlin"}
-	closeBooks := func(ctx context.Context, run distrilock.Run) error {
+	yearly := distrilock.JobSchedule{Schedule: "0 3 1 1 *", TimeZone: "Europe/Berlin"}
+	closeBooks := func(ctx context.Context, run distrilock.JobContext) error {
 		log.Println("closing the books for", run.Due.Year()-1)
 		return nil
 	}

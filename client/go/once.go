@@ -13,8 +13,8 @@ import (
 // maxJobErrorBytes is how much of a failed run's error the server keeps [P-126].
 const maxJobErrorBytes = 2048
 
-// Job says when a job is due. Set either Schedule or Every. docs/reference/jobs.md has the details.
-type Job struct {
+// JobSchedule says when a job is due. Set either Schedule or Every. docs/reference/jobs.md has the details.
+type JobSchedule struct {
 	// Schedule is a cron expression such as "0 3 * * *", or several separated by ";".
 	Schedule string
 	// Every is a fixed period, from 100 ms to below 28 days.
@@ -27,12 +27,12 @@ type Job struct {
 	StartNext bool
 	// Force runs the job even if it is not due.
 	Force bool
-	// HideError keeps the text of a failed run's error from the server, which shows it to operators.
-	HideError bool
+	// NoCapture keeps the text of a failed run's error from the server, which shows it to operators.
+	NoCapture bool
 }
 
-// Run describes one run of a job.
-type Run struct {
+// JobContext describes one run of a job.
+type JobContext struct {
 	// Lock is the job's lock. Do not release it, or the outcome cannot be recorded.
 	Lock *Lock
 	// Due is the start of the period. It is the same for every attempt, which makes it a good idempotency key.
@@ -62,10 +62,10 @@ type JobResult struct {
 // Errors are those of [Client.Do]. A run whose success could not be recorded returns an error and may be
 // repeated, so make the job idempotent.
 func (c *Client) Once(
-	ctx context.Context, name string, job Job, fn func(context.Context, Run) error, opts ...Option,
+	ctx context.Context, name string, job JobSchedule, fn func(context.Context, JobContext) error, opts ...Option,
 ) (JobResult, error) {
 	if (job.Schedule == "") == (job.Every == 0) {
-		return JobResult{}, newError(codeBadRequest, "invalid Job: set either Schedule or Every")
+		return JobResult{}, newError(codeBadRequest, "invalid JobSchedule: set either Schedule or Every")
 	}
 	fields := &jobFields{
 		Schedule: job.Schedule,
@@ -103,9 +103,9 @@ func (c *Client) Once(
 
 // jobRunner is the part of a call of Once that holds the lock.
 type jobRunner struct {
-	job     Job
+	job     JobSchedule
 	fields  *jobFields
-	fn      func(context.Context, Run) error
+	fn      func(context.Context, JobContext) error
 	granted time.Time
 	result  JobResult
 }
@@ -123,7 +123,7 @@ func (r *jobRunner) run(ctx context.Context, l *Lock) (err error) {
 	if !m.Run {
 		return nil
 	}
-	run := Run{Lock: l, Due: time.UnixMilli(m.Due)}
+	run := JobContext{Lock: l, Due: time.UnixMilli(m.Due)}
 	if m.Attempt != nil {
 		run.Attempt = *m.Attempt
 	}
@@ -154,7 +154,7 @@ func (r *jobRunner) finish(ctx context.Context, l *Lock, runErr error) error {
 		fields.Outcome = "interrupted"
 	default:
 		fields.Outcome = "failed"
-		if text := runErr.Error(); !r.job.HideError {
+		if text := runErr.Error(); !r.job.NoCapture {
 			fields.Error = text[:min(len(text), maxJobErrorBytes)]
 		}
 	}

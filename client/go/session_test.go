@@ -107,8 +107,8 @@ func TestLossPrecedesEveryPromise(t *testing.T) {
 		ttl         time.Duration
 	}{
 		{name: "grace", hello: `"session":"s","secret":"x","grace":6000`},
-		{name: "heartbeats", hello: `"session":"s","heartbeatMs":2000`},
-		{name: "validFor", hello: `"session":"s","heartbeatMs":60000,"validFor":6000`},
+		{name: "heartbeats", hello: `"session":"s","heartbeat":2000`},
+		{name: "validFor", hello: `"session":"s","heartbeat":60000,"validFor":6000`},
 		{name: "ttl", hello: resumableHello, ttl: promise},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -131,7 +131,7 @@ func TestLossPrecedesEveryPromise(t *testing.T) {
 func TestOnceRequestsItsLockDuringAStoreOutage(t *testing.T) {
 	ctx, c, s := newScript(t)
 	done := async(func() error {
-		_, err := c.Once(ctx, "a", Job{Every: time.Hour}, func(context.Context, Run) error { return nil })
+		_, err := c.Once(ctx, "a", JobSchedule{Every: time.Hour}, func(context.Context, JobContext) error { return nil })
 		return err
 	})
 	s.accept(resumableHello)

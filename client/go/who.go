@@ -14,8 +14,8 @@ const (
 	maxBlockers    = 8
 )
 
-// Report lists the holders and waiters of a name, in the order of their arrival.
-type Report struct {
+// NameReport lists the holders and waiters of a name, in the order of their arrival.
+type NameReport struct {
 	// Held and Waiting may be truncated. HeldCount and WaitingCount are the totals.
 	Held         []Party `json:"held"`
 	Waiting      []Party `json:"waiting"`
@@ -27,16 +27,16 @@ type Report struct {
 
 // Who returns the holders and waiters of name. The report may be out of date when it arrives, so use it for
 // logs and status pages, and [Client.TryAcquire] for decisions.
-func (c *Client) Who(ctx context.Context, name string) (Report, error) {
+func (c *Client) Who(ctx context.Context, name string) (NameReport, error) {
 	name, err := c.qualify(name)
 	if err != nil {
-		return Report{}, err
+		return NameReport{}, err
 	}
 	m, err := c.query(ctx, request{Op: "who", Name: name})
 	if err != nil {
-		return Report{}, err
+		return NameReport{}, err
 	}
-	return m.Report, nil
+	return m.NameReport, nil
 }
 
 // explainDeadline adds the reason to err if a wait for names has reached its context's deadline.
@@ -68,7 +68,7 @@ func (s *session) explainDeadline(err error, names []string) error {
 	return err
 }
 
-func (id Identity) describe() string {
+func (id ClientProfile) describe() string {
 	if id.Name == "" {
 		return "an unnamed client"
 	}

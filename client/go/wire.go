@@ -137,7 +137,7 @@ type message struct {
 	Reason    string  `json:"reason"`
 	Why       string  `json:"why"`
 	Attempt   *int    `json:"attempt"` // of a lease or a job
-	Report
+	NameReport
 
 	Wait        millis `json:"wait"`
 	Run         bool   `json:"run"`
@@ -163,14 +163,14 @@ func (w *wireError) err() error {
 }
 
 type helloRequest struct {
-	ID        int64        `json:"id"`
-	Op        string       `json:"op"`
-	Version   int          `json:"version"`
-	AccessKey string       `json:"accessKey,omitempty"`
-	Client    *Identity    `json:"client,omitempty"`
-	Grace     millis       `json:"grace,omitempty"`
-	Resume    *resumeToken `json:"resume,omitempty"`
-	QueryOnly bool         `json:"queryOnly,omitempty"`
+	ID        int64          `json:"id"`
+	Op        string         `json:"op"`
+	Version   int            `json:"version"`
+	AccessKey string         `json:"accessKey,omitempty"`
+	Client    *ClientProfile `json:"client,omitempty"`
+	Grace     millis         `json:"grace,omitempty"`
+	Resume    *resumeToken   `json:"resume,omitempty"`
+	QueryOnly bool           `json:"queryOnly,omitempty"`
 }
 
 type resumeToken struct {
@@ -181,7 +181,7 @@ type resumeToken struct {
 type helloResponse struct {
 	Error *wireError `json:"error"`
 	resumeToken
-	Heartbeat        millis    `json:"heartbeatMs"`
+	Heartbeat        millis    `json:"heartbeat"`
 	Grace            millis    `json:"grace"`
 	ValidFor         *millis   `json:"validFor"`
 	StoreUnavailable bool      `json:"storeUnavailable"`

@@ -102,7 +102,7 @@ export interface Records {
   serverHealth: ServerHealth;
   etcdMemberHealth: EtcdMemberHealth;
   postgresHealth: PostgresHealth;
-  counts: DaemonStatus["counts"];
+  counts: ServerStatus["counts"];
 }
 
 /** What enforces mutual exclusion: the local kernel, an NFSv4 server, an etcd quorum, or PostgreSQL. */
@@ -115,7 +115,7 @@ export type LossReason = "store" | "broken" | "expired" | "max-hold" | "session"
 export type CancelledState = "waiting" | "held" | "watching" | "ended";
 
 /** The lock event types that a watch reports. */
-export type EventName = "waiting" | "granted" | "converted" | "released" | "lost" | "broken" | "gave-up";
+export type EventName = "waiting" | "granted" | "converted" | "released" | "lost" | "broken" | "abandoned";
 
 /**
  * What a lock is used as, unless it is an ordinary lock. A waiter of the kind `leader` is a standby, and one
@@ -347,7 +347,7 @@ export interface HistoryEntry extends PartyRef {
   /** Set for the rest of a minimum hold, after the holder has gone. */
   readonly kept?: boolean | undefined;
   /** Who blocked the request when it arrived. */
-  readonly behind?: HistoryBlocker | undefined;
+  readonly blocker?: HistoryBlocker | undefined;
   readonly outcome: HistoryOutcome;
   /** Who broke the lock or terminated the session. */
   readonly by?: string | undefined;
@@ -499,7 +499,7 @@ export interface SessionState {
 }
 
 /** The status of a daemon. */
-export interface DaemonStatus {
+export interface ServerStatus {
   readonly version: string;
   /** The name of the active daemon. */
   readonly server: string;

@@ -178,7 +178,7 @@ export const OPERATIONS = {
       server: "server",
       limits: "connectionLimits",
       /** Each side pings the other after this many ms of silence. 0 or absent disables heartbeats. */
-      heartbeatMs: "ms?",
+      heartbeat: "ms?",
       /** The server's time, so that clients can compute ages without clock skew. */
       now: "time?",
       /**
@@ -678,7 +678,7 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     held: "ms?",
     tree: "flag?",
     kept: "flag?",
-    behind: "historyBlocker?",
+    blocker: "historyBlocker?",
     outcome: "historyOutcome",
     by: "text?",
     why: "text?",

@@ -4,8 +4,8 @@
  * @module
  */
 
-/** What enforces mutual exclusion: the local kernel, an NFSv4 server, an etcd quorum, or PostgreSQL. */
-export const GUARANTEES = ["local", "nfs", "quorum", "postgres"] as const;
+/** What enforces mutual exclusion: the local kernel, an NFSv4 server, etcd, or PostgreSQL. */
+export const GUARANTEES = ["local", "nfs", "etcd", "postgres"] as const;
 
 /**
  * Why acknowledged state may be missing. "quorum" means that etcd was forced to continue without one, and

@@ -13,7 +13,7 @@
  * @module
  */
 import { type OpenTransport, unsupported } from "./transport/transport.ts";
-import { type WebSocketMaker, webSocketOpener } from "./transport/websocket.ts";
+import { type WebSocketConstructor, webSocketOpener } from "./transport/websocket.ts";
 
 /** Default port for `distrilock://` and `distrilocks://` addresses. */
 const TCP_PORT_DEFAULT = 13_123;
@@ -28,7 +28,7 @@ export type Dial = (address: URL, signal: AbortSignal) => Promise<OpenTransport>
 
 export interface DialOptions {
   /** WebSocket class. Defaults to the global `WebSocket`. */
-  readonly webSocket?: WebSocketMaker | undefined;
+  readonly webSocket?: WebSocketConstructor | undefined;
   /** See {@link ConnectOptions.ca}. */
   readonly ca?: Certificates | undefined;
   /** If true, an open socket does not keep the process alive. */

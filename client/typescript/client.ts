@@ -67,7 +67,6 @@ import { type Duration, durationMs, type InMs, inMs } from "../protocol/duration
 import { BACKUP_CHUNK_BYTES, BREAK_LOCKS_MAX } from "../protocol/limits.ts";
 import type {
   BackupSummary,
-  DaemonStatus,
   ExplainedName,
   Guarantee,
   Health,
@@ -83,6 +82,7 @@ import type {
   Party,
   RecoveryStatus,
   ResponseByOperation,
+  ServerStatus,
   SessionState,
   TopPage,
 } from "../protocol/messages.ts";
@@ -142,7 +142,7 @@ export interface JobContext {
 }
 
 /** The result of {@link Requester.once}. */
-export type OnceResult<T> =
+export type JobResult<T> =
   | { readonly ran: true; readonly result: T }
   | {
     readonly ran: false;
@@ -259,7 +259,7 @@ export class Requester {
    *
    * @throws {LockBusyError} if someone else still has the lock when `wait` expires.
    * @throws {ConnectionError} if the client is closed, the store is unavailable, or no server is reachable
-   * within `wait` or `connectTimeoutMs` (with `wait: 0`, once every server has failed or after 2 s). A
+   * within `wait` or `connectTimeout` (with `wait: 0`, once every server has failed or after 2 s). A
    * waiting request first allows the session its grace period to resume.
    * @throws {InvalidRequestError} for an invalid name or option.
    * @throws {AccessDeniedError} if the access key was revoked, or lacks the permission.
@@ -309,7 +309,7 @@ export class Requester {
    *
    * @throws {LockLostError} `NOT_HELD` if the lease has ended or the key is wrong, or `STALE_TOKEN` if the
    * key holds the name with another token. Once the lease has an attempt, `token` is required.
-   * @throws {ConnectionError} if no server is reachable for `connectTimeoutMs`.
+   * @throws {ConnectionError} if no server is reachable for `connectTimeout`.
    */
   restoreLease(name: string, key: string, options?: RestoreLeaseOptions): Promise<Lease>;
   /** @internal The CLI also accepts a key without a name. */
@@ -339,7 +339,7 @@ export class Requester {
    * @throws {LockLostError} `STALE_TOKEN` if a later attempt has started, or `NOT_HELD` if the lease has
    *   ended
    * or the key is wrong.
-   * @throws {ConnectionError} if no server is reachable for `connectTimeoutMs`. You can call it again.
+   * @throws {ConnectionError} if no server is reachable for `connectTimeout`. You can call it again.
    */
   startAttempt(name: string, key: string, options: AttemptOptions): Promise<Lease>;
   /** @internal The CLI also accepts a key without a name. */
@@ -360,7 +360,7 @@ export class Requester {
     names: string | readonly string[],
     options: AcquireOptions,
     body: unknown,
-    attempt: SendAcquire<T>,
+    send: SendAcquire<T>,
   ): Promise<T> {
     // Copy the options, because the caller may mutate them before the lock is granted.
     const params: InMs<AcquireOptions> & { owner?: string | undefined } = inMs(
@@ -371,14 +371,14 @@ export class Requester {
     if (params.kind === undefined && !this.#failover.omitsAdvice) warnOfUnits(options);
     params.owner ??= this.#defaults.owner;
     const fields = this.#fieldsOf(names, params, body);
-    return await explainingWait(this.#failover, names, params, this.#retry(fields, params, attempt));
+    return await explainingWait(this.#failover, names, params, this.#retry(fields, params, send));
   }
 
-  /** Runs `attempt` in one session after another, until it succeeds or fails for good. */
+  /** Runs `send` in one session after another, until it succeeds or fails for good. */
   async #retry<T>(
     fields: Record<string, unknown>,
     params: InMs<AcquireOptions>,
-    attempt: SendAcquire<T>,
+    send: SendAcquire<T>,
   ): Promise<T> {
     const { wait, signal } = params;
     const { clock } = this.#failover;
@@ -402,7 +402,7 @@ export class Requester {
       }
       fields.wait = leftMs;
       try {
-        return await attempt(session, fields, params);
+        return await send(session, fields, params);
       } catch (error) {
         if (!isRequestError(error, params)) throw error;
         if (leftMs === 0 && isWaiting && error.code === "BUSY") {
@@ -532,12 +532,12 @@ export class Requester {
   /** Like {@link acquire}, but may return a share of an enclosing lock. */
   #acquireNested(names: string | readonly string[], options: AcquireOptions): Promise<Lock> {
     const { params, fields } = this.#validate(names, options);
-    const attempt: SendAcquire<Lock> = ({ locks }, ...request) => locks.acquire(...request);
+    const send: SendAcquire<Lock> = ({ locks }, ...request) => locks.acquire(...request);
     return shareOrAcquire(
       this.#failover,
       names,
       params,
-      (wait) => this.#retry(fields, { ...params, wait }, attempt),
+      (wait) => this.#retry(fields, { ...params, wait }, send),
     );
   }
 
@@ -578,7 +578,7 @@ export class Requester {
     name: string,
     options: OnceOptions,
     body: (lock: Lock, context: JobContext) => T,
-  ): Promise<OnceResult<Awaited<T>>> {
+  ): Promise<JobResult<Awaited<T>>> {
     const { schedule, every, tz, attempts, startNext, force, capture = true, ...lockParams } = inMs(
       checkedOptions(options),
       invalidRequest,
@@ -619,7 +619,7 @@ export class Requester {
   }
 }
 
-function skippedResult({ skipped, lastSuccess, next }: JobStart): OnceResult<never> {
+function skippedResult({ skipped, lastSuccess, next }: JobStart): JobResult<never> {
   return { ran: false, skipped: skipped!, lastSuccess, nextDue: next };
 }
 
@@ -801,7 +801,7 @@ export class Client extends Requester implements AsyncDisposable {
    * @returns the holders whose locks were broken.
    * @throws {LockError} `STALE_TOKEN` if the name is held with a different token, `NOT_HELD` if it is free,
    * or `BAD_REQUEST` if several slots have the token and `slot` is missing.
-   * @throws {ConnectionError} if no server is reachable for `connectTimeoutMs`. The break may still have
+   * @throws {ConnectionError} if no server is reachable for `connectTimeout`. The break may still have
    * taken effect.
    */
   async break(name: string, { token, slot, reason }: BreakOptions): Promise<readonly Party[]> {
@@ -831,7 +831,7 @@ export class Client extends Requester implements AsyncDisposable {
    * ```
    *
    * @throws {LockError} `BAD_REQUEST` for an invalid name, or `DENIED` without the `read` permission.
-   * @throws {ConnectionError} if no server is reachable for `connectTimeoutMs`.
+   * @throws {ConnectionError} if no server is reachable for `connectTimeout`.
    */
   async who(name: string): Promise<NameReport> {
     const { id: _id, ok: _ok, ...report } = await this.#failover.request("who", { name });
@@ -1023,7 +1023,7 @@ export class Client extends Requester implements AsyncDisposable {
    *
    * @throws {LockError} `BAD_REQUEST` for an invalid name, `DENIED` without the `read` permission, or `LIMIT`
    * if the session has too many watches. Each stream uses one watch, and the default limit is 16.
-   * @throws {ConnectionError} if the client is closed, or no server is reachable for `connectTimeoutMs` when
+   * @throws {ConnectionError} if the client is closed, or no server is reachable for `connectTimeout` when
    * the stream starts.
    */
   leader(name: string, options: WatchOptions = {}): AsyncGenerator<Leader | null, void, undefined> {
@@ -1105,9 +1105,9 @@ export class Administrator {
   }
 
   /** Returns the status of the daemon. */
-  async status(): Promise<DaemonStatus> {
+  async status(): Promise<ServerStatus> {
     const { id: _id, ok: _ok, ...status } = await this.#failover.request("status", {});
-    return status as DaemonStatus;
+    return status as ServerStatus;
   }
 
   /** Checks every server, and their database. This takes a few seconds if one does not respond. */

@@ -16,7 +16,7 @@ import { LIFE_MS_MAX } from "../protocol/limits.ts";
 import type { Labels } from "../protocol/messages.ts";
 import { lockNameFault } from "../protocol/names.ts";
 import type { AccessKey } from "./session.ts";
-import type { WebSocketMaker } from "./transport/websocket.ts";
+import type { WebSocketConstructor } from "./transport/websocket.ts";
 
 const CONNECT_MS_DEFAULT = 10_000;
 const CONNECT_MS_MAX = 2 ** 31 - 1;
@@ -63,7 +63,7 @@ export interface ClientOptions {
   /**
    * How long a request, or `connect`, waits for a server to become reachable. Default: 10 s.
    */
-  readonly connectTimeoutMs?: Duration | undefined;
+  readonly connectTimeout?: Duration | undefined;
   /**
    * If true, the client keeps the process alive only while a request is pending. Waiting for a `watch` or
    * `leader` event does not count. A process that exits without `close()` loses its locks. Has no effect over
@@ -94,7 +94,7 @@ export interface ClientOptions {
    */
   readonly ca?: Certificates | undefined;
   /** A WebSocket class, such as the one from the `ws` package, for runtimes that lack one (Node 20). */
-  readonly webSocket?: WebSocketMaker | undefined;
+  readonly webSocket?: WebSocketConstructor | undefined;
 }
 
 /** Options for {@link connect}. */
@@ -144,7 +144,7 @@ export function createClient(options?: ClientOptions): Client;
  * ```
  *
  * @throws {TypeError} for an invalid address or client config file, or an unknown option.
- * @throws {RangeError} if `urls` is empty, or `connectTimeoutMs` or `grace` is out of range.
+ * @throws {RangeError} if `urls` is empty, or `connectTimeout` or `grace` is out of range.
  */
 export function createClient(urls: Addresses | undefined, options?: ClientOptions): Client;
 export function createClient(first?: Addresses | ClientOptions, second?: ClientOptions): Client {
@@ -159,12 +159,12 @@ export function connect(options?: ConnectOptions): Promise<ConnectedClient>;
  * Like {@link createClient}, but connects first, for programs that want to fail early.
  *
  * ```ts ignore
- * await using client = await connect("distrilock://127.0.0.1:13123", { connectTimeoutMs: "2s" });
+ * await using client = await connect("distrilock://127.0.0.1:13123", { connectTimeout: "2s" });
  * ```
  *
  * @throws {TypeError} for an invalid address or client config file, or an unknown option.
- * @throws {RangeError} if `urls` is empty, or `connectTimeoutMs` or `grace` is out of range.
- * @throws {ConnectionError} after `connectTimeoutMs`, with `UNREACHABLE` or the code that a server returned.
+ * @throws {RangeError} if `urls` is empty, or `connectTimeout` or `grace` is out of range.
+ * @throws {ConnectionError} after `connectTimeout`, with `UNREACHABLE` or the code that a server returned.
  * Thrown immediately if every server fails with `UNSUPPORTED` or `BAD_REQUEST`.
  * @throws {AccessDeniedError} if the access key is rejected: immediately, if every server rejects it.
  * @throws `signal.reason` if `signal` aborts.
@@ -238,9 +238,9 @@ function failoverOptions(
   // Browsers have no `process`, and polyfills may report a pid of 0.
   const ownPid = (globalThis as { process?: { pid?: number } }).process?.pid || undefined;
   const { name, host, pid = ownPid, accessKey, grace, reason: _reason, labels: _labels, ...more } = options;
-  const { connectTimeoutMs: timeout = CONNECT_MS_DEFAULT, reconnect = true, prefix = "", ...dialerOptions } =
+  const { connectTimeout: timeout = CONNECT_MS_DEFAULT, reconnect = true, prefix = "", ...dialerOptions } =
     more;
-  const connectTimeoutMs = checkedDuration("connectTimeoutMs", timeout, 1, CONNECT_MS_MAX);
+  const connectTimeoutMs = checkedDuration("connectTimeout", timeout, 1, CONNECT_MS_MAX);
   const graceMs = durationMs(grace ?? 0) === 0
     ? undefined
     : Math.ceil(checkedDuration("grace", grace!, GRACE_MS_MIN, LIFE_MS_MAX));

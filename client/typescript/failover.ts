@@ -402,7 +402,7 @@ export class Failover implements SessionEvents {
   onDraining(session: Session, closesInMs: number): void {
     const entry = this.#entries.get(session);
     if (entry === undefined || this.#state.name === "closed") return;
-    this.status.emit({ type: "draining", ...statusFields(entry), closesInMs });
+    this.status.emit({ type: "draining", ...statusFields(entry), closesIn: closesInMs });
     if (this.#options.reconnect) this.#failOver(entry);
   }
 
@@ -503,7 +503,7 @@ export class Failover implements SessionEvents {
         const headStartMsMax = index < servers.length - 1 ? HEAD_START_MS : ROUND_MS;
         const headStartMs = Math.min(roundMs / servers.length, headStartMsMax);
         try {
-          return await this.#attempt(
+          return await this.#tryServer(
             { address, headStartMs, search, failures, opening },
             (open, signal) => this.#openSession({ address, search, needsStore }, open, signal),
           );
@@ -590,7 +590,7 @@ export class Failover implements SessionEvents {
           Math.min(doubledTimeoutMs, session.remainingMs() * 2 / 3),
         );
         try {
-          return await this.#attempt(
+          return await this.#tryServer(
             { address, headStartMs, search, failures, opening },
             async (open, signal) => {
               await resumeAt(session, address, open, signal);
@@ -623,7 +623,7 @@ export class Failover implements SessionEvents {
    * @throws {ConnectionError} if the attempt failed or is still pending after `headStartMs`.
    * @throws the reason why the search was aborted.
    */
-  async #attempt(
+  async #tryServer(
     { address, headStartMs, search, failures, opening }: {
       readonly address: URL;
       readonly headStartMs: number;
@@ -659,7 +659,7 @@ export class Failover implements SessionEvents {
     // After a pause of this process, this timer can be the first to fire, and its reason is then thrown.
     const abandon = () => controller.abort(isSilent ? undefined : timedOut());
     const cancel = this.clock.after(headStartMs + BACKGROUND_ATTEMPT_MS, abandon);
-    const attempt = (async () => {
+    const connecting = (async () => {
       try {
         const open = await this.#options.dial(address, signal);
         await work(IS_BROWSER ? abortingPrevious(open, { opening, address, controller }) : open, signal);
@@ -670,8 +670,8 @@ export class Failover implements SessionEvents {
         controller.abort();
       }
     })();
-    this.#run(attempt.catch(() => {}));
-    await Promise.race([attempt, silence]).finally(stop);
+    this.#run(connecting.catch(() => {}));
+    await Promise.race([connecting, silence]).finally(stop);
   }
 
   /**
@@ -742,7 +742,7 @@ export class Failover implements SessionEvents {
 
   /** Reports that all servers failed, and waits before the next round. */
   async #retryAfter(delayMs: number, error: ConnectionError, signal: AbortSignal): Promise<void> {
-    this.status.emit({ type: "retrying", error, delayMs });
+    this.status.emit({ type: "retrying", error, delay: delayMs });
     await this.#backOff(delayMs, signal);
   }
 

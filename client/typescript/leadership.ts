@@ -256,7 +256,7 @@ export interface Leader {
 const RETRY_MS = 1_000;
 
 /** Events that concern only waiters, and so cannot change the leader. */
-const WAITER_EVENTS: ReadonlySet<EventName> = new Set(["waiting", "gave-up"]);
+const WAITER_EVENTS: ReadonlySet<EventName> = new Set(["waiting", "abandoned"]);
 
 /** See `Client.leader`. */
 export async function* leader(

@@ -93,14 +93,14 @@ export interface Lease
    * change.
    *
    * @throws {LockLostError} if the lease has ended. Renewing never reacquires it.
-   * @throws {ConnectionError} if no server is reachable for `connectTimeoutMs`.
+   * @throws {ConnectionError} if no server is reachable for `connectTimeout`.
    */
   renew(ttl?: Duration, options?: RenewOptions): Promise<void>;
   /**
    * Releases the lease. After a successful call, further calls do nothing.
    *
    * @throws {LockLostError} if the lease had already ended, so part of your work may have run unprotected.
-   * @throws {ConnectionError} if no server is reachable for `connectTimeoutMs`. You can call it again.
+   * @throws {ConnectionError} if no server is reachable for `connectTimeout`. You can call it again.
    */
   release(): Promise<void>;
   /** Returns the fields for a log entry, without the key. `JSON.stringify` and loggers call it. */

@@ -459,7 +459,7 @@ export class Session implements ConnectionListener, LockSession {
     if (this.#validity !== undefined) this.renewer?.keep("validity", this.#validity.renewedLifeMs!);
   }
 
-  #startTimers({ grace, heartbeatMs, validFor }: HelloResponse, sinceMs: number): void {
+  #startTimers({ grace, heartbeat: heartbeatMs, validFor }: HelloResponse, sinceMs: number): void {
     const begin = (id: RenewalId, ttlMs: number | undefined, lose: (details: LossDetails) => void) =>
       ttlMs === undefined ? undefined : new ExpiryTimer({
         clock: this.clock,

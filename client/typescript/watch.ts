@@ -67,12 +67,12 @@ export interface DisconnectedEvent {
   readonly resumable: boolean;
 }
 
-/** Connecting failed on every server. The client retries after `delayMs`. */
+/** Connecting failed on every server. The client retries after `delay` milliseconds. */
 export interface RetryingEvent {
   readonly type: "retrying";
   readonly error: ConnectionError;
   /** In milliseconds. */
-  readonly delayMs: number;
+  readonly delay: number;
 }
 
 /** A server is shutting down. Existing locks remain held, and new requests go to another server. */
@@ -82,7 +82,7 @@ export interface DrainingEvent {
   /** Id of the session. */
   readonly session: string;
   /** Maximum milliseconds until the server exits. */
-  readonly closesInMs: number;
+  readonly closesIn: number;
 }
 
 /** Releasing a disposed lock failed. The server frees the lock when its session ends or its TTL expires. */

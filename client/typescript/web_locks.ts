@@ -54,8 +54,8 @@ export interface WebLocksOptions {
    * in a browser. Default: `""`.
    */
   readonly prefix?: string | undefined;
-  /** Timeout for `steal`, which cannot break an external program's lock. Default: {@link STEAL_MS}. */
-  readonly stealMs?: Duration | undefined;
+  /** Timeout for `steal`, which cannot break an external program's lock. Default: 10 s. */
+  readonly stealTimeout?: Duration | undefined;
 }
 
 /** The name and the mode of a request or lock. */
@@ -111,8 +111,7 @@ export class WebLock {
   }
 }
 
-/** Default of `stealMs`, in milliseconds. */
-export const STEAL_MS = 10_000;
+const STEAL_TIMEOUT_MS_DEFAULT = 10_000;
 
 /** Maps Web Locks modes to distrilock modes. */
 const MODES = { exclusive: "EX", shared: "PR" } as const satisfies Record<WebLockMode, Mode>;
@@ -148,14 +147,17 @@ export class WebLocks {
   readonly #behindSteal = new Map<string, Set<(failure?: unknown) => void>>();
 
   /** @throws {TypeError} if `prefix` is not a valid start of a lock name. */
-  constructor(client: Client, { prefix = "", stealMs = STEAL_MS }: WebLocksOptions = {}) {
+  constructor(
+    client: Client,
+    { prefix = "", stealTimeout = STEAL_TIMEOUT_MS_DEFAULT }: WebLocksOptions = {},
+  ) {
     const fault = lockNameFault(`${prefix}x`);
     if (fault !== undefined) throw new TypeError(`Invalid prefix "${prefix}": ${fault}.`);
     this.#client = client;
     this.#prefix = prefix;
-    const ms = durationMs(stealMs);
+    const ms = durationMs(stealTimeout);
     if (ms === undefined) {
-      throw new TypeError(`Invalid stealMs "${stealMs}": expected a duration such as "10s".`);
+      throw new TypeError(`Invalid stealTimeout "${stealTimeout}": expected a duration such as "10s".`);
     }
     this.#stealMs = ms;
   }
@@ -365,11 +367,11 @@ const POLL_MS_MAX = 200;
 async function stealLock(client: Client, name: string, waitMs: number, more: ExtraOptions): Promise<Lock> {
   const untilMs = RUNTIME_CLOCK.now() + waitMs;
   const lock = await client.acquire(name, { ...more, mode: "NL", wait: waitMs });
-  const attempt = new AbortController();
-  const { signal } = attempt;
+  const controller = new AbortController();
+  const { signal } = controller;
   try {
     const conversion = lock.convert("EX", { wait: Math.max(1, msUntil(untilMs)), signal });
-    breakOthers(client, lock, signal).catch((error) => attempt.abort(error));
+    breakOthers(client, lock, signal).catch((error) => controller.abort(error));
     await conversion;
     return lock;
   } catch (error) {
@@ -377,7 +379,7 @@ async function stealLock(client: Client, name: string, waitMs: number, more: Ext
     void lock[Symbol.asyncDispose]();
     throw error;
   } finally {
-    attempt.abort();
+    controller.abort();
   }
 }
 

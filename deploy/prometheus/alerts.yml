@@ -83,10 +83,10 @@ groups:
           runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-server-is-slow
 
       - alert: DistrilockLocksLost
-        expr: sum by (instance, cause) (increase(distrilock_losses_total{cause=~"store|expired|max-hold"}[10m])) > 0
+        expr: sum by (instance, reason) (increase(distrilock_losses_total{reason=~"store|expired|max-hold"}[10m])) > 0
         labels: { severity: ticket }
         annotations:
-          summary: "Locks were lost on {{ $labels.instance }} ({{ $labels.cause }})"
+          summary: "Locks were lost on {{ $labels.instance }} ({{ $labels.reason }})"
           runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-lock-was-lost
 
       - alert: DistrilockLocksBroken
@@ -152,7 +152,7 @@ groups:
           runbook: https://example.invalid/owner/distrilock/blob/main/docs/runbook.md#a-request-is-rejected
 
       - alert: DistrilockSlowReaders
-        expr: sum by (instance) (increase(distrilock_slow_readers_cut_total[15m])) > 0
+        expr: sum by (instance) (increase(distrilock_output_buffer_disconnections_total[15m])) > 0
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.instance }} disconnected slow readers"

@@ -216,7 +216,7 @@ export class Dispatcher {
         return store.list(session, request, { prefix, after, limit, isVisible });
       }
       case "watch":
-        return watches.begin(session, request, command, { isLate: request < caller.lastAttempt });
+        return watches.begin(session, request, command, { isLate: request < caller.lastResumeId });
       default:
         return this.#respond(caller, request, this.#run(caller, command));
     }

@@ -247,7 +247,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
 
   #resume(id: number, resume: Resume, access: Access): void {
     const { sessions } = this.#options;
-    const options: ResumeOptions = { attempt: id, access, transport: this.#channel.transport };
+    const options: ResumeOptions = { resumeId: id, access, transport: this.#channel.transport };
     if (!this.#admit(id, access, sessions.resumable(resume, options) !== undefined)) return;
     const session = this.#session = sessions.resume(this, resume, options);
     const locks = session.locks.allHeld().map((lock) => heldLock(lock, sessions.store.epochMs));
@@ -279,7 +279,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       guarantee: sessions.store.guarantee,
       server,
       limits,
-      heartbeatMs,
+      heartbeat: heartbeatMs,
       now: this.#wallMs,
       grace: graceMs || undefined,
       validFor: validForMs,

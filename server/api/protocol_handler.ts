@@ -103,7 +103,7 @@ export interface Channel {
  * Returns the {@link Delivery} of a response in the older protocols. They cannot withdraw a response, so the
  * connection fails instead. That is done early only if the client has no lock to lose by it.
  */
-export function legacyDelivery(
+export function originalDelivery(
   { sessions, hasLocks, ttlMs = Infinity }: {
     sessions: Sessions;
     hasLocks: boolean;
@@ -193,7 +193,7 @@ export interface Protocols {
   readonly native: HandlerFactory;
   readonly text: HandlerFactory;
   /** The original distrilock protocol. `upgrade` is undefined on TCP. */
-  readonly legacy: (channel: Channel, upgrade?: Upgrade) => ProtocolHandler;
+  readonly original: (channel: Channel, upgrade?: Upgrade) => ProtocolHandler;
 }
 
 const jsonCache = new WeakMap<LockEvent, string>();

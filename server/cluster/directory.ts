@@ -73,7 +73,7 @@ export class Directory implements AsyncDisposable {
   }
 
   #openLocal(context: ServiceContext, log: Log): Parts {
-    const { config: { directory, keepFiles }, clock, limits } = context;
+    const { config: { directory, keepLockFiles }, clock, limits } = context;
     const libc = this.#libc;
     this.#resources.use(protectFromCleanup(directory));
     const openLockFiles: ServiceContext["openLockFiles"] = (host, { operations }) => {
@@ -82,7 +82,7 @@ export class Directory implements AsyncDisposable {
         ...limits,
         calls,
         directory,
-        keepFiles,
+        keepLockFiles,
         entries: libc!.list(directory),
         log,
       });

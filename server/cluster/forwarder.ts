@@ -15,7 +15,7 @@ import {
 } from "../../client/typescript/transport/transport.ts";
 import { isGob } from "../api/compat/original.ts";
 import type { DescriptorBudget } from "../net/descriptor_budget.ts";
-import { LEGACY_PATH, LOCAL_PATHS } from "../net/http.ts";
+import { LOCAL_PATHS, ORIGINAL_PATH } from "../net/http.ts";
 import { writeAll } from "../runtime/write_all.ts";
 import {
   closeQuietly,
@@ -266,13 +266,13 @@ export class Forwarder {
   }
 
   async #dial(hello: Hello, timeoutMs: number): Promise<Socket> {
-    const attempt = new AbortController();
+    const controller = new AbortController();
     const abort = () => {
       const from = PENDING_LOOKUPS.has(this.active.host) ? " from DNS" : "";
-      attempt.abort(new Deno.errors.TimedOut(`no response${from} within ${Math.round(timeoutMs)} ms`));
+      controller.abort(new Deno.errors.TimedOut(`no response${from} within ${Math.round(timeoutMs)} ms`));
     };
     const timer = setTimeout(abort, timeoutMs);
-    const { signal } = attempt;
+    const { signal } = controller;
     this.#closed.signal.addEventListener("abort", abort, { signal });
     let socket: Socket | undefined;
     try {
@@ -342,7 +342,7 @@ async function connectTcp({ host, port, tls }: ActiveDaemon, signal: AbortSignal
 export function isLocalRequest(bytes: Uint8Array): boolean {
   const start = Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length).toString("latin1", 0, 16);
   const [, path = ""] = /^(?:GET|HEAD) (\/\w+)[ ?]/.exec(start) ?? [];
-  return LOCAL_PATHS.test(path) || path === LEGACY_PATH;
+  return LOCAL_PATHS.test(path) || path === ORIGINAL_PATH;
 }
 
 /** Copies one client's bytes to the active daemon and back. */

@@ -22,13 +22,13 @@ import {
   COMMAND,
   failureResponse,
   internalError,
-  type LegacyOutcome,
-  type LegacyRequest,
   lockLost,
   NO_REQUEST,
   noRequestTimeout,
+  type OriginalOutcome,
+  type OriginalRequest,
   OUTCOME,
-  parseLegacyRequest,
+  parseOriginalRequest,
   RESULT,
 } from "../api/compat/original.ts";
 import type { ActiveMessage, ProxyMessage } from "../api/compat/original_proxied.ts";
@@ -141,7 +141,7 @@ const NEXT_STATES: Readonly<Record<State, readonly State[]>> = {
 
 /** The request that the client is waiting for. */
 interface Pending {
-  readonly request: LegacyRequest;
+  readonly request: OriginalRequest;
   /** Why the request is invalid, if it is. */
   readonly fault: string | undefined;
   readonly receivedMs: number;
@@ -207,7 +207,7 @@ class Proxy implements ProtocolHandler {
   receive(frame: string): void {
     assert(!this.#pending, "the backlog holds back a request until the previous one has its response");
     const receivedMs = this.#options.clock.now();
-    this.#pending = { ...parseLegacyRequest(frame), receivedMs, done: Promise.withResolvers() };
+    this.#pending = { ...parseOriginalRequest(frame), receivedMs, done: Promise.withResolvers() };
     if (this.#state === "new") this.#start();
     else if (this.#upstream?.isWelcomed) this.#execute(this.#pending);
   }
@@ -313,7 +313,7 @@ class Proxy implements ProtocolHandler {
       op: "hello",
       session,
       daemon,
-      attempt: ++this.#lastId,
+      resumeId: ++this.#lastId,
       isResume: this.#isAdmitted,
       shouldReset: this.#shouldReset,
       transport: this.#channel.transport,
@@ -399,7 +399,7 @@ class Proxy implements ProtocolHandler {
     this.#send({ op: "request", request });
   }
 
-  #complete(outcome: LegacyOutcome): void {
+  #complete(outcome: OriginalOutcome): void {
     const { Command, LockName } = this.#pending!.request;
     if (Command === COMMAND.acquire && outcome.Result === RESULT.success) this.#held.add(LockName);
     if (Command === COMMAND.release) this.#held.delete(LockName);
@@ -408,7 +408,7 @@ class Proxy implements ProtocolHandler {
     else this.#respond(outcome);
   }
 
-  #respond(outcome: LegacyOutcome): void {
+  #respond(outcome: OriginalOutcome): void {
     const { request, done } = this.#pending!;
     this.#pending = undefined;
     done.resolve();

@@ -236,19 +236,19 @@ function checkStore(config: Config): void {
   if (ofPostgres && kind !== "postgres") {
     throw new UsageError(`Option ${flagOf(ofPostgres)} requires --postgres.`);
   }
-  const ofMember = hosts ? undefined : firstNonDefault("etcdSelf", "etcdData", "bootstrap");
+  const ofMember = hosts ? undefined : firstNonDefault("etcdSelf", "etcdData", "etcdBootstrap");
   if (ofMember) throw new UsageError(`Option ${flagOf(ofMember)} requires --etcd-managed.`);
   const ofCluster = etcd || hosts ? undefined : firstNonDefault("etcdCert", "etcdUser");
   if (ofCluster) throw new UsageError(`Option ${flagOf(ofCluster)} requires --etcd.`);
-  const ofDirectory = firstNonDefault("directory", "keepFiles", "noLockFiles") ??
+  const ofDirectory = firstNonDefault("directory", "keepLockFiles", "noLockFiles") ??
     (kind === "etcd" ? firstNonDefault("force") : undefined);
   if (ofDirectory && kind !== "directory") {
     throw new UsageError(
       `Cannot use ${flagOf(ofDirectory)} with --${kind}: it applies only to the directory store.`,
     );
   }
-  if (config.noLockFiles && config.keepFiles) {
-    throw new UsageError("Cannot use --keep-files with --no-lock-files.");
+  if (config.noLockFiles && config.keepLockFiles) {
+    throw new UsageError("Cannot use --keep-lock-files with --no-lock-files.");
   }
   if (hosts) checkMember(config, hosts.map(hostName));
 }
@@ -377,7 +377,7 @@ export function peerAddressOf(config: Config, nfsAddress?: string): PeerAddress 
 
 /** Returns the managed etcd cluster's settings, or undefined without `--etcd-managed`. */
 export function managedCluster(config: Config): ManagedCluster | undefined {
-  const { etcdManaged: hosts, etcdSelf, etcdData, bootstrap } = config;
+  const { etcdManaged: hosts, etcdSelf, etcdData, etcdBootstrap: bootstrap } = config;
   const { etcdCa: ca, etcdCert: cert, etcdKey: key } = config;
   const self = etcdSelf ?? hosts?.[0];
   if (!hosts || !self) return undefined;

@@ -236,7 +236,7 @@ export const OPTIONS = {
     help:
       "Lock directory, created if missing (default: distrilock in your state directory, ~/.local/state on Linux)",
   },
-  keepFiles: { form: SWITCH, initial: "false", help: "Never delete unused lock files" },
+  keepLockFiles: { form: SWITCH, initial: "false", help: "Never delete unused lock files" },
   noLockFiles: {
     form: SWITCH,
     initial: "false",
@@ -274,7 +274,7 @@ export const OPTIONS = {
   /** May be omitted for a single-host cluster. */
   etcdSelf: { form: MEMBER_HOST, help: "This host's entry in --etcd-managed" },
   etcdData: { form: PATH, help: "Data directory for managed etcd, created if missing (default ./etcd)" },
-  bootstrap: {
+  etcdBootstrap: {
     form: SWITCH,
     initial: "false",
     help: 'Create the managed cluster if no host has data. In production, use "distrilock cluster bootstrap"',
@@ -325,7 +325,7 @@ const HELP_GROUPS: Readonly<Record<string, readonly (keyof typeof OPTIONS | "con
     "etcdManaged",
     "etcdSelf",
     "etcdData",
-    "bootstrap",
+    "etcdBootstrap",
     "etcdPrefix",
     "etcdCa",
     "etcdCert",

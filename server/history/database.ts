@@ -328,7 +328,7 @@ export class HistoryDatabase {
       const present = Object.entries(columns).filter(([, value]) => value !== null);
       const entry = { ...Object.fromEntries(present), ...JSON.parse(details) };
       if (tree) entry.tree = true;
-      if (entry.behind && !this.#mayRead(entry.behind.name)) delete entry.behind;
+      if (entry.blocker && !this.#mayRead(entry.blocker.name)) delete entry.blocker;
       return entry;
     });
   }

@@ -261,8 +261,8 @@ function joinParts(found: readonly RecordedEntry[], parts: readonly RecordedEntr
       : interrupted.get(key) ?? interrupted.get(keyOf());
     let [entry, isFound] = [part, foundTexts.has(JSON.stringify(part))];
     if (earlier && (earlier.token ?? part.token) === part.token && earlier.mode === part.mode) {
-      const { requested, granted = part.granted, behind } = earlier;
-      entry = { ...part, requested, granted, behind };
+      const { requested, granted = part.granted, blocker } = earlier;
+      entry = { ...part, requested, granted, blocker };
       isFound ||= joined.has(earlier);
       continued.add(earlier);
     } else if (earlier) {

@@ -72,7 +72,7 @@ interface Progress {
   grantedMs: number | undefined;
   restoredMs: number | undefined;
   wasBlocked: boolean;
-  behind: HistoryBlocker | undefined;
+  blocker: HistoryBlocker | undefined;
   /** Set once the request has been written. See {@link RequestRecord.key}. */
   key: number | undefined;
 }
@@ -116,7 +116,7 @@ export class HistoryRecorder implements TableObserver {
   onBlocked(waiter: Waiter, blocker: HistoryBlocker | undefined): void {
     const progress = this.#update(waiter, waiter.sinceMs);
     progress.wasBlocked = true;
-    progress.behind ??= blocker;
+    progress.blocker ??= blocker;
   }
 
   onGrant(lock: LockRequest): void {
@@ -269,7 +269,7 @@ export class HistoryRecorder implements TableObserver {
     endedMs: number | undefined,
   ): RecordedEntry[] {
     const { session, id, command, entries, isKept, kind, client, creator } = requestOf(waiter);
-    const { requestedMs, grantedMs, restoredMs, behind } = progress;
+    const { requestedMs, grantedMs, restoredMs, blocker } = progress;
     const isGranted = grantedMs !== undefined;
     const optionalTime = (ms: number | undefined) => ms === undefined ? undefined : this.#wallMs(ms);
     const recorded: RecordedEntry[] = [];
@@ -294,7 +294,7 @@ export class HistoryRecorder implements TableObserver {
         ended: optionalTime(endedMs),
         tree: command.paths && true,
         kept: isKept || undefined,
-        behind,
+        blocker,
         outcome: ending.outcome,
         by: ending.by,
         why: ending.why,
@@ -314,7 +314,7 @@ function newProgress(requestedMs: number): Progress {
     grantedMs: undefined,
     restoredMs: undefined,
     wasBlocked: false,
-    behind: undefined,
+    blocker: undefined,
     key: undefined,
   };
 }

@@ -199,9 +199,9 @@ export class Responder {
     else this.publish(reason === "broken" ? "broken" : "lost", request, why ?? reason);
   }
 
-  /** Publishes a `gave-up` event, provided that watches have seen the request waiting. */
-  gaveUp(request: LockRequest, reason?: string): void {
-    if (request.hasWaited) this.publish("gave-up", request, reason);
+  /** Publishes a `abandoned` event, provided that watches have seen the request waiting. */
+  abandoned(request: LockRequest, reason?: string): void {
+    if (request.hasWaited) this.publish("abandoned", request, reason);
   }
 
   /** Publishes a lock event for each name of the request. */
@@ -209,11 +209,11 @@ export class Responder {
     if (!this.onEvent) return;
     const { entries, hasWaited, state, command: { names, mode } } = request;
     // An any-of request also stops waiting for the names that were not chosen.
-    const endsWait = hasWaited && (what === "granted" || (what === "gave-up" && state !== "held"));
+    const endsWait = hasWaited && (what === "granted" || (what === "abandoned" && state !== "held"));
     for (const name of endsWait && entries.length < names.length ? names : []) {
       if (entries.some(({ resource }) => resource.name === name)) continue;
       const party = partyOf({ request, resource: { name }, mode, token: 0 }, this.#epochMs());
-      this.onEvent({ what: "gave-up", name, party });
+      this.onEvent({ what: "abandoned", name, party });
     }
     let last: string | undefined;
     for (const entry of entries) {

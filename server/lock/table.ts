@@ -274,7 +274,7 @@ export class LockTable {
     const touched = resourcesOfAll(requests);
     for (const request of requests) {
       const isKept = request.state === "held" && minimumHoldEndMs(request) > now;
-      if (request.state !== "held") this.#responder.gaveUp(request, "session");
+      if (request.state !== "held") this.#responder.abandoned(request, "session");
       else if (!isKept) this.#responder.publish("lost", request, "session");
       if (request.conversion) this.#failConversion(request.conversion, ending);
       this.#end(request, ending);
@@ -987,7 +987,7 @@ export class LockTable {
   /** Refuses a waiting request. */
   #abortWait(request: LockRequest, refusal: Fault): void {
     this.#responder.refused(request.session.id, request.id, refusal);
-    this.#responder.gaveUp(request);
+    this.#responder.abandoned(request);
     this.#end(request, endingOf(refusal));
   }
 
@@ -1005,7 +1005,7 @@ export class LockTable {
     } else if (due.state === "held") this.#expiry.onDue(due, now);
     else {
       const ending = this.#responder.timedOut(due, due.command.waitMs);
-      this.#responder.gaveUp(due);
+      this.#responder.abandoned(due);
       this.#end(due, ending);
       for (const { resource } of due.entries) this.#reevaluate(resource, now);
     }
@@ -1122,7 +1122,7 @@ export class LockTable {
     this.#undecided.delete(request);
     if (outcome === "granted") return this.#grant(request, now);
     this.#responder.refused(request.session.id, request.id, outcome);
-    this.#responder.gaveUp(request);
+    this.#responder.abandoned(request);
     this.#forget(request, endingOf(outcome));
   }
 
@@ -1201,7 +1201,7 @@ export class LockTable {
   /** Removes an unsuccessful conversion and notifies watches. The lock stays held. */
   #abortConversion(conversion: Conversion, ending: Ending): void {
     this.#failConversion(conversion, ending);
-    if (conversion.hasWaited) this.#responder.publish("gave-up", conversion.request);
+    if (conversion.hasWaited) this.#responder.publish("abandoned", conversion.request);
   }
 
   #failConversion(conversion: Conversion, ending: Ending): void {

@@ -55,7 +55,7 @@ export class Connections {
   readonly limiter: ConnectionLimiter;
   readonly outputGate: OutputGate | undefined;
   /** Counters for metrics. */
-  readonly counts = { taken: 0, refused: 0, slowReaders: 0, longFrames: 0, failedAccepts: 0 };
+  readonly counts = { accepted: 0, refused: 0, slowReaders: 0, longFrames: 0, failedAccepts: 0 };
   readonly #options: ConnectionsOptions;
   readonly #monitor: LivenessMonitor;
   /** A closing connection has no protocol handler any more, but still has its socket. */
@@ -94,7 +94,7 @@ export class Connections {
       if (connection.refuse) return connection.refuse(SHUTTING_DOWN);
       return connection.handler.fail(SHUTTING_DOWN, CLOSE.policy);
     }
-    this.counts.taken++;
+    this.counts.accepted++;
     this.#monitor.add(connection.liveness, this.clock.now());
     connection.handler.onOpen?.();
   }

@@ -40,10 +40,10 @@ const LOOPBACK = "127.0.0.1";
 const HIDDEN_UPGRADE = "x-offer";
 const CHUNK_HEADERS_BYTES = 256;
 /** The endpoint of the original distrilock, whose clients a standby serves itself. */
-export const LEGACY_PATH = "/distrilock";
-const WEBSOCKET_PATHS: ReadonlyMap<string, "native" | "legacy"> = new Map([
+export const ORIGINAL_PATH = "/distrilock";
+const WEBSOCKET_PATHS: ReadonlyMap<string, "native" | "original"> = new Map([
   ["/v1/ws", "native"],
-  [LEGACY_PATH, "legacy"],
+  [ORIGINAL_PATH, "original"],
 ]);
 /** Health checks and requests about held locks, which are served even at the connection limit [H-23]. */
 const EXEMPT_PATHS =
@@ -112,7 +112,7 @@ export class HttpServer {
       tcpBacklog: BACKLOG,
       onListen() {},
       onError(error) {
-        connections.log.error("http.failed", { error });
+        connections.log.error("http.internal_error", { error });
         return new Response(null, { status: 500, headers: { connection: "close" } });
       },
     }, (request, info) => this.#handle(request, info));
@@ -289,12 +289,12 @@ export class HttpServer {
     }
     try {
       let createHandler: HandlerFactory = protocols.native;
-      if (protocol === "legacy") {
+      if (protocol === "original") {
         const access = accessOf(request, authenticator, relay.peer);
         const accessKey = accessKeyOf(request.headers);
-        createHandler = (channel) => protocols.legacy(channel, { access, accessKey });
+        createHandler = (channel) => protocols.original(channel, { access, accessKey });
       }
-      return upgrade(incoming, { connections, relay, createHandler, acceptsGob: protocol === "legacy" });
+      return upgrade(incoming, { connections, relay, createHandler, acceptsGob: protocol === "original" });
     } catch (error) {
       if (!(error instanceof TypeError)) return problemResponse(faultOf(error));
       return problemResponse({
@@ -321,7 +321,7 @@ export class HttpServer {
 
 /** Whether a response says nothing about locks, and so is available during an outage. */
 function isUngated(path: string): boolean {
-  return LOCAL_PATHS.test(path) || WEB_UI_PATHS.test(path) || path === LEGACY_PATH;
+  return LOCAL_PATHS.test(path) || WEB_UI_PATHS.test(path) || path === ORIGINAL_PATH;
 }
 
 /** Bounds the overestimate for a single line with many separators. */

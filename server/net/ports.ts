@@ -31,7 +31,7 @@ export class Ports {
     this.#config = config;
     this.#log = log;
     // An out-of-date certificate does not prevent startup: the clock may not be set yet.
-    const tls = loadCertificate(config, log, (finding) => log.error("tls.out_of_date", { finding }));
+    const tls = loadCertificate(config, log, (finding) => log.error("tls.certificate_invalid", { finding }));
     this.certificateExpires = tls?.expires ?? Infinity;
     try {
       if (config.address) this.#listeners.set("tcp", new Listener("tcp", config.address, tls?.context));

@@ -118,7 +118,7 @@ export class TcpConnection extends FramedConnection {
     this.#prefix = isKnown ? undefined : [...bytes];
     if (first === OPENING_BRACE) return;
     if (isGob(second)) {
-      this.handler = protocols.legacy(this);
+      this.handler = protocols.original(this);
       this.#decoder = new GobDecoder();
       this.#decoder.push(Uint8Array.from(prefix));
       this.#gob = new GobEncoder();

@@ -29,7 +29,7 @@ export interface MetricSources {
     /** The number of open connections. */
     readonly size: number;
     readonly counts: Readonly<
-      Record<"taken" | "refused" | "slowReaders" | "longFrames" | "failedAccepts", number>
+      Record<"accepted" | "refused" | "slowReaders" | "longFrames" | "failedAccepts", number>
     >;
   };
   readonly descriptors: { readonly usage: number };
@@ -44,7 +44,7 @@ export interface MetricSources {
   readonly jobRuns: Readonly<Record<string, number>>;
   readonly limits: Limits;
   readonly audit: { readonly written: number; readonly failed: number };
-  readonly reloads: { readonly done: number; readonly failed: number };
+  readonly reloads: { readonly ok: number; readonly failed: number };
   /** Whether `/readyz` succeeds. */
   readonly ready: () => boolean;
   readonly process: () => ProcessStats;
@@ -240,15 +240,15 @@ export const METRICS: readonly Metric[] = [
   counters(
     "connections_total",
     "result",
-    "Incoming connections: taken (accepted), refused (during shutdown, or at a limit after being accepted) or failed (accept error).",
-    ({ connections: { counts: { taken, refused, failedAccepts } } }) => ({
-      taken,
+    "Incoming connections: accepted, refused (during shutdown, or at a limit after being accepted) or failed (accept error).",
+    ({ connections: { counts: { accepted, refused, failedAccepts } } }) => ({
+      accepted,
       refused,
       failed: failedAccepts,
     }),
   ),
   counter(
-    "slow_readers_cut_total",
+    "output_buffer_disconnections_total",
     "Connections closed because their unread output exceeded outputBytesMax.",
     ({ connections }) => connections.counts.slowReaders,
   ),
@@ -316,10 +316,10 @@ export const METRICS: readonly Metric[] = [
   {
     name: "losses_total",
     type: "counter",
-    labels: ["kind", "cause"],
-    help: "Locks lost without a release, by cause: store, broken, expired, max-hold or session.",
+    labels: ["kind", "reason"],
+    help: "Locks lost without a release, by reason: store, broken, expired, max-hold or session.",
     read: ({ locks }) =>
-      KINDS.flatMap((kind, index) => byLabel("cause", locks.losses[index]!, kind && { kind })),
+      KINDS.flatMap((kind, index) => byLabel("reason", locks.losses[index]!, kind && { kind })),
   },
   counter("breaks_total", "Successful break requests.", ({ sessions }) => sessions.counts.breaks),
   counters(
@@ -392,8 +392,8 @@ export const METRICS: readonly Metric[] = [
   counters(
     "reloads_total",
     "result",
-    "Components reloaded, by result: done, or failed (previous state kept).",
-    ({ reloads: { done, failed } }) => ({ done, failed }),
+    "Components reloaded, by result: ok, or failed (previous state kept).",
+    ({ reloads: { ok, failed } }) => ({ ok, failed }),
   ),
   counter("process_cpu_seconds_total", "User and system CPU time.", ({ process }) => process().cpuSeconds),
   gauge(

@@ -4,7 +4,7 @@
  *
  * @module
  */
-import type { Checked, DaemonStatus, Health, SessionState } from "../../client/protocol/messages.ts";
+import type { Checked, Health, ServerStatus, SessionState } from "../../client/protocol/messages.ts";
 import { callerText } from "../auth/access.ts";
 import { refuse } from "../runtime/refusal.ts";
 import { auditFields, type Caller, type Session } from "./session.ts";
@@ -22,7 +22,7 @@ export interface AdministrationOptions {
   readonly sessions: Sessions;
   readonly batch: (work: () => void) => void;
   /** The part of the status that never changes while the daemon runs. */
-  readonly daemon: Pick<DaemonStatus, "version" | "server" | "store" | "directory" | "limits">;
+  readonly daemon: Pick<ServerStatus, "version" | "server" | "store" | "directory" | "limits">;
   readonly health: { check(): Promise<Health>; forget(server: string): Promise<boolean> };
   readonly roster?: Roster | undefined;
   readonly connectionCount: () => number;
@@ -67,7 +67,7 @@ export class Administration {
     return {};
   }
 
-  status(caller: Caller): DaemonStatus {
+  status(caller: Caller): ServerStatus {
     const { sessions, daemon, connectionCount } = this.#options;
     const { store, clock } = sessions;
     return {

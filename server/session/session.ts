@@ -84,7 +84,7 @@ export type LifecycleState = "open" | "detached" | "ended";
 export type SessionInit =
   & Pick<
     Session,
-    "locks" | "secret" | "sinceMs" | "lastAttempt" | "access" | "listener" | "transport"
+    "locks" | "secret" | "sinceMs" | "lastResumeId" | "access" | "listener" | "transport"
   >
   & { readonly proxy?: string | undefined };
 
@@ -135,7 +135,7 @@ export class Session implements Timed, Caller {
   dueMs = Infinity;
   heapIndex = -1;
   /** The request id of the last successful resume, or 0. */
-  lastAttempt: number;
+  lastResumeId: number;
   /** The request being executed, until its response. Most never need to enter {@link pendingResponses}. */
   #executingRequest: number | undefined;
   readonly #sessions: SessionHost;
@@ -148,7 +148,7 @@ export class Session implements Timed, Caller {
     this.secret = known.secret;
     this.proxy = known.proxy;
     this.sinceMs = known.sinceMs;
-    this.lastAttempt = known.lastAttempt;
+    this.lastResumeId = known.lastResumeId;
     this.access = known.access;
     this.account = known.access.account;
     this.listener = known.listener;

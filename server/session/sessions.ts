@@ -190,7 +190,7 @@ export class Sessions {
     // TTL.
     const leaseGraceMs = this.store.isJournaled ? LIFE_MS_MAX : 0;
     const id = (lease?.sessionId ?? this.#options.newId()) as SessionId;
-    const fields = { id, client, access, listener, transport, lastAttempt: 0 };
+    const fields = { id, client, access, listener, transport, lastResumeId: 0 };
     const session = this.#create({ ...fields, graceMs: lease ? leaseGraceMs : graceMs });
     session.isVisitor = isQueryOnly && this.drain.remainingMs(listener) !== undefined;
     return session;
@@ -198,17 +198,17 @@ export class Sessions {
 
   /**
    * Resumes a proxied session, or opens it if it is unknown. Its grace period is not the client's choice, so
-   * neither `graceMsMax` nor the quota of detached sessions applies. Returns undefined for a stale attempt,
+   * neither `graceMsMax` nor the quota of detached sessions applies. Returns undefined for a stale resume,
    * and at shutdown.
    */
   attachProxy(listener: SessionListener, client: ClientProfile, options: ProxyOptions): Session | undefined {
-    const { daemon: proxy, attempt: lastAttempt, access, transport } = options;
+    const { daemon: proxy, resumeId: lastResumeId, access, transport } = options;
     const id = options.session as SessionId;
     const session = this.#sessions.get(id);
-    if (this.drain.hasDisconnected || (session && lastAttempt <= session.lastAttempt)) return undefined;
+    if (this.drain.hasDisconnected || (session && lastResumeId <= session.lastResumeId)) return undefined;
     if (session) return this.#attach(session, listener, options);
     const graceMs = this.#options.daemons?.isRunning ? PROXY_POLL_MS : options.validityMs;
-    return this.#create({ id, client, access, listener, transport, graceMs, lastAttempt, proxy });
+    return this.#create({ id, client, access, listener, transport, graceMs, lastResumeId, proxy });
   }
 
   #create(
@@ -237,26 +237,26 @@ export class Sessions {
    * probe for sessions.
    */
   resume(listener: SessionListener, resume: Resume, options: ResumeOptions): Session {
-    const { attempt, access } = options;
+    const { resumeId, access } = options;
     const session = this.#authenticate(resume, access);
     if (!session && this.drain.hasDisconnected) throw new Refusal(SHUTTING_DOWN);
     if (!session) refuse("SESSION_GONE", "Session not found. It has ended, or belongs to another store.");
-    const { endReason, lastAttempt } = session;
+    const { endReason, lastResumeId } = session;
     if (endReason !== undefined) refuse("SESSION_GONE", `Cannot resume the session: ${endReason}.`);
-    if (attempt > lastAttempt) return this.#attach(session, listener, options);
+    if (resumeId > lastResumeId) return this.#attach(session, listener, options);
     // A hello can sit in the socket buffer of a suspended daemon while the client resumes elsewhere, and
     // would steal the session back once processed.
     const message =
-      `Cannot resume the session: request id ${attempt} must be greater than ${lastAttempt}, the last resume id.`;
-    throw new Refusal({ code: "BAD_REQUEST", message, lastResumeId: lastAttempt });
+      `Cannot resume the session: request id ${resumeId} must be greater than ${lastResumeId}, the last resume id.`;
+    throw new Refusal({ code: "BAD_REQUEST", message, lastResumeId });
   }
 
   #attach(
     session: Session,
     listener: SessionListener,
-    { attempt, access, transport }: ResumeOptions,
+    { resumeId, access, transport }: ResumeOptions,
   ): Session {
-    session.lastAttempt = attempt;
+    session.lastResumeId = resumeId;
     const before = session.listener;
     this.counts.resumed++;
     this.#cancelGracePeriod(session);
@@ -271,9 +271,11 @@ export class Sessions {
   }
 
   /** A dry run of {@link resume}. */
-  resumable(resume: Resume, { attempt, access }: ResumeOptions): Session | undefined {
+  resumable(resume: Resume, { resumeId, access }: ResumeOptions): Session | undefined {
     const session = this.#authenticate(resume, access);
-    return session && session.endReason === undefined && attempt > session.lastAttempt ? session : undefined;
+    return session && session.endReason === undefined && resumeId > session.lastResumeId
+      ? session
+      : undefined;
   }
 
   /** Returns the session if both the secret and the subject match. */
@@ -292,7 +294,7 @@ export class Sessions {
     const { id, graceMs, digest, subject = "", account = "", isConnectionless } = state;
     const { dueMs = Infinity, validForMs = 0 } = state;
     const session = new Session({
-      lastAttempt: 0,
+      lastResumeId: 0,
       ...state,
       locks: this.store.table.sessions.get(id)!,
       secret: digest === undefined ? undefined : new Secret({ digest }),
@@ -575,7 +577,7 @@ export interface OpenOptions {
 
 export interface ResumeOptions {
   /** The id of the hello. */
-  readonly attempt: number;
+  readonly resumeId: number;
   readonly access: Access;
   /** The new connection's transport. */
   readonly transport: string;

@@ -11,7 +11,7 @@ export interface TestServer extends AsyncDisposable {
    * Returns a regular client, with the options and defaults of `connect()`. The options `ca`, `webSocket`,
    * `liveness` and `worker` have no effect, and every access key is accepted.
    *
-   * @throws {ConnectionError} if the server is closed, or an outage lasts for `connectTimeoutMs`.
+   * @throws {ConnectionError} if the server is closed, or an outage lasts for `connectTimeout`.
    */
   connect(options?: ConnectOptions): Promise<Client>;
   /**

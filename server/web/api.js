@@ -3,7 +3,7 @@
  *
  * @module
  */
-/** @import { DaemonStatus, ErrorBody, Health, Job, Party } from "../../client/protocol/messages.ts" */
+/** @import { ServerStatus, ErrorBody, Health, Job, Party } from "../../client/protocol/messages.ts" */
 /** @import { HistoryPage, SessionState, NameReport, TopPage } from "../../client/protocol/messages.ts" */
 /** @import { HistoryOverview } from "../../client/protocol/messages.ts" */
 /** @import { NamePage, NameQuery } from "./board.js" */
@@ -152,7 +152,7 @@ export class Api {
     return await this.#request("v1/health");
   }
 
-  /** @returns {Promise<DaemonStatus>} */
+  /** @returns {Promise<ServerStatus>} */
   async status() {
     return await this.#request("v1/status");
   }

@@ -3,7 +3,7 @@
  *
  * @module
  */
-/** @import { DaemonStatus } from "../../client/protocol/messages.ts" */
+/** @import { ServerStatus } from "../../client/protocol/messages.ts" */
 /** @import { DaemonStatistics } from "./api.js" */
 import { Api, ApiError } from "./api.js";
 import { Board } from "./board.js";
@@ -55,7 +55,7 @@ class Page {
   #history = new HistoryView(this.#api);
   #numbers = new Numbers();
   #search = byId("search", HTMLInputElement);
-  /** @type {DaemonStatus | undefined} */
+  /** @type {ServerStatus | undefined} */
   #status;
   /** @type {DaemonStatistics | undefined} */
   #statistics;

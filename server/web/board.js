@@ -163,7 +163,7 @@ export class Board {
     else if (event === "granted" || event === "converted" || event === "waiting") {
       remove(entry, "waiting", party);
       add(entry, "held", party);
-    } else if (event === "gave-up") giveUp(entry, party);
+    } else if (event === "abandoned") giveUp(entry, party);
     else {
       remove(entry, "waiting", party);
       remove(entry, "held", party);

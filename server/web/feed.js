@@ -24,7 +24,7 @@ const VERBS = Object.freeze({
   "released": "released",
   "lost": "lost",
   "broken": "was forced to release",
-  "gave-up": "stopped waiting for",
+  "abandoned": "stopped waiting for",
 });
 
 export class Feed {
@@ -138,7 +138,7 @@ export class Feed {
    */
   #line({ event, name, party, reason }, atMs) {
     const because = reason === undefined ? null : element("bdi", { class: "hint" }, ` (${reason})`);
-    const isConversion = party.token !== undefined && (event === "waiting" || event === "gave-up");
+    const isConversion = party.token !== undefined && (event === "waiting" || event === "abandoned");
     const verb = event === "waiting" && isStandby(party) ? "is standing by for" : VERBS[event] ?? event;
     return element(
       "li",

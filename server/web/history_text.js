@@ -76,11 +76,11 @@ export function outcomeText({ outcome, by, why, kept }) {
  * @param {HistoryEntry} entry
  */
 export function waitText(entry) {
-  const { name, waited, behind } = entry;
-  if (behind && isStandby(entry)) return `${elapsed(waited)} as a standby`;
-  if (!behind) return waited > 0 ? elapsed(waited) : "";
-  return `${elapsed(waited)}, first behind ${nameAndHostOf(behind)}${
-    behind.name === name ? "" : ` on ${behind.name}`
+  const { name, waited, blocker } = entry;
+  if (blocker && isStandby(entry)) return `${elapsed(waited)} as a standby`;
+  if (!blocker) return waited > 0 ? elapsed(waited) : "";
+  return `${elapsed(waited)}, first behind ${nameAndHostOf(blocker)}${
+    blocker.name === name ? "" : ` on ${blocker.name}`
   }`;
 }
 

@@ -244,7 +244,7 @@ async function measureFailover(): Promise<string> {
     console.error(`… ${title}`);
     await using bed = new Testbed();
     const cluster = bed.use(new ManagedHosts(bed.directory(), 3, [], { isTuned: false }));
-    await cluster.start("--bootstrap");
+    await cluster.start("--etcd-bootstrap");
     const host = await cluster.colocateLeaders();
     const otherPorts = cluster.hosts.filter((other) => other !== host).map(({ tcpPort }) => tcpPort);
     const server = { port: host.tcpPort, otherPorts, pids: [] };

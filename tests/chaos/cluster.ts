@@ -177,7 +177,7 @@ export class Cluster {
         try {
           await using client = await connect(`distrilock://${LOOPBACK}:${port}`, {
             grace: 0,
-            connectTimeoutMs: 2_000,
+            connectTimeout: 2_000,
           });
           await using _lock = await client.acquire(`probe/${crypto.randomUUID()}`, { wait: 2_000 });
           return [];

@@ -158,7 +158,7 @@ for (const version of readdirSync(FIXTURES)) {
     const entriesByName = {
       "past": [
         { outcome: "converted", mode: "PR", client: app, ...times },
-        { outcome: "busy", mode: "EX", client: rival, behind: { name: "past", client: app } },
+        { outcome: "busy", mode: "EX", client: rival, blocker: { name: "past", client: app } },
         { outcome: "broken", client: app, why: "stuck" },
         { outcome: "released", client: rival },
       ],

@@ -22,7 +22,7 @@ import { permissionOf } from "../../server/auth/permissions.ts";
 import { ASSETS } from "../../server/web/assets.ts";
 import { testAccessKey } from "../support/daemon/access_keys.ts";
 import { type DaemonFixture, startDaemon } from "../support/daemon/daemon.ts";
-import { connectGob, connectJson, type LegacyCommand } from "../support/daemon/original_peer.ts";
+import { connectGob, connectJson, type OriginalCommand } from "../support/daemon/original_peer.ts";
 import { connectRaw, type RawMessage, type Transport, TRANSPORTS } from "../support/daemon/raw_peer.ts";
 import { type RestGrant, type RestOptions, RestPeer } from "../support/daemon/rest_peer.ts";
 import { LinePeer } from "./scenario.ts";
@@ -534,7 +534,7 @@ for (const encoding of ["JSON", "gob"]) {
       if (encoding === "gob") await daemon.replaceAccessKeys({ ...RULES, anonymous: RULES[subject] });
       using peer =
         await (encoding === "gob" ? connectGob(daemon) : connectJson(daemon, testAccessKey(subject)));
-      const [result = "", code = ""] = (await peer.request(command as LegacyCommand, name)).split(": ");
+      const [result = "", code = ""] = (await peer.request(command as OriginalCommand, name)).split(": ");
       return result === "internal error" ? code : result;
     },
   });

@@ -77,7 +77,7 @@ test("[P-130] an entry has the client, the reason, the token, the times and the 
     first.token,
     "released",
   ]);
-  deepEqual([waiter.token, waiter.behind?.client?.name, waiter.behind?.token], [
+  deepEqual([waiter.token, waiter.blocker?.client?.name, waiter.blocker?.token], [
     secondToken,
     "alice",
     first.token,
@@ -110,7 +110,7 @@ test("[P-130] failed waits are recorded with their blocker", async ({ alice, bob
   await rejects(bob.acquire("a", { wait: 20 }), { code: "TIMEOUT" });
   await rejects(alice.acquire("a", { owner: "task" }), { code: "DEADLOCK" });
   const failed = (await bob.history()).entries.filter(({ token }) => token === undefined);
-  deepEqual(failed.map(({ outcome, behind }) => `${outcome} ${behind?.client?.name}`), [
+  deepEqual(failed.map(({ outcome, blocker }) => `${outcome} ${blocker?.client?.name}`), [
     "busy alice",
     "timed-out alice",
     "deadlock alice",
@@ -177,7 +177,7 @@ test("[P-133] [I-10] entries, totals and blockers of unreadable names are hidden
   await alice.acquire(["other", "team/secret"]);
   await bob.tryAcquire(["team/a", "team/secret"]);
   const team = await open({ accessKey: testAccessKey("team") });
-  deepEqual((await team.history()).entries.map(({ name, behind }) => [name, behind]), [[
+  deepEqual((await team.history()).entries.map(({ name, blocker }) => [name, blocker]), [[
     "team/a",
     undefined,
   ]]);

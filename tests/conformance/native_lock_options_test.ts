@@ -88,7 +88,7 @@ testTwoPeers(
     }
     await other.request({ id: 3, op: "watch", prefix: "a" });
     one.end();
-    for (let count = 0; count < 3; count++) equal((await other.receive()).event, "gave-up");
+    for (let count = 0; count < 3; count++) equal((await other.receive()).event, "abandoned");
     const { held } = await other.request({ id: 4, op: "who", name: "a" });
     deepEqual(held.map(({ mode, convertingTo }: RawMessage) => [mode, convertingTo]), [["PR", undefined], [
       "CR",

@@ -237,7 +237,7 @@ rule(
   "[P-17] a silent peer is pinged, then disconnected with TIMEOUT",
   async ({ connect }) => {
     const [silent, successor] = [await connect(), await connect({ hello: false })];
-    equal((await successor.request({ id: 1, op: "hello", version: 1 })).heartbeatMs, 100);
+    equal((await successor.request({ id: 1, op: "hello", version: 1 })).heartbeat, 100);
     await silent.request({ id: 2, op: "acquire", name: "a" });
     await successor.send({ id: 2, op: "acquire", name: "a" });
     deepEqual(await silent.receive(), { push: "ping" });

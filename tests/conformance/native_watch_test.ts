@@ -45,7 +45,7 @@ rule("[P-55] a watch receives numbered events for its names, in order", async ({
   ok(Math.abs(Date.now() - since) < 60_000 && session.length > 0);
   deepEqual(await events(watcher, 7), [
     "2 waiting in/1 b3",
-    "3 gave-up in/1 b3",
+    "3 abandoned in/1 b3",
     "4 waiting in/1 b4",
     "5 converted in/1 a2",
     "6 released in/1 a2",
@@ -201,8 +201,8 @@ rule("[P-55] a watch reports a queued conversion and its outcome", async ({ conn
   const steps = [
     [a, { op: "convert", lock: 2, mode: "PR" }, "converted a PR"],
     [b, { op: "convert", lock: 2, mode: "EX" }, "waiting b CR EX"],
-    [b, { op: "cancel", request: 11 }, "gave-up b CR"],
-    [b, { op: "convert", lock: 2, mode: "PW", wait: 300 }, "waiting b CR PW", "gave-up b CR"],
+    [b, { op: "cancel", request: 11 }, "abandoned b CR"],
+    [b, { op: "convert", lock: 2, mode: "PW", wait: 300 }, "waiting b CR PW", "abandoned b CR"],
     [a, { op: "convert", lock: 2, mode: "EX" }, "waiting a PR EX"],
     [b, { op: "release", lock: 2 }, "released b CR", "converted a EX"],
   ] as const;
@@ -226,5 +226,5 @@ rule("[P-55] the end of a wait for any of several names is reported for each nam
   ]);
   equal((await a.request({ id: 4, op: "who", name: "y" })).waiting[0].take, 1);
   await a.request({ id: 5, op: "release", lock: 2 });
-  deepEqual(await events(watcher, 3), ["5 released x a2", "6 gave-up y b2", "7 granted x b2"]);
+  deepEqual(await events(watcher, 3), ["5 released x a2", "6 abandoned y b2", "7 granted x b2"]);
 });

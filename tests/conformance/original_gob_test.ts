@@ -185,7 +185,7 @@ Deno.test("[L-14] an invalid gob stream gets a bad request response and is close
   await using daemon = await startDaemon();
   using socket = await Deno.connect({ port: daemon.tcpPort });
   await socket.write(Uint8Array.of(3, 0xff, 0x82, 0));
-  const Reason = "Invalid gob message: expected a distrilock 0.1 LockRequest.";
+  const Reason = "Invalid gob message: expected a LockRequest of the original distrilock.";
   const response = { VersionMajor: 0, VersionMinor: 1, Command: 0, LockName: "", Result: 3, Reason };
   const expected = encoded({ ...response, IsLocked: false });
   deepEqual(await readCount(socket, expected.length + 1), expected);

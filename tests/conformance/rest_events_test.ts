@@ -109,7 +109,7 @@ testRest("[H-16] a stream delivers events for its prefix, each with an id", asyn
   equal(await events.nextLockEvent(), "waiting x/1");
   controller.abort();
   await wait;
-  equal(await events.nextLockEvent(), "gave-up x/1");
+  equal(await events.nextLockEvent(), "abandoned x/1");
   const { lock, key, token, version } = grant;
   await peer.request(`POST /v1/locks/${lock}/convert`, { key, body: { mode: "CR", version } });
   equal(await events.nextLockEvent(), "converted x/1");

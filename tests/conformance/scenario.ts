@@ -176,7 +176,7 @@ async function connectPeer(
   name: string,
   { tcpPort, httpPort }: { tcpPort: number; httpPort: number },
 ): Promise<Peer> {
-  if (name.startsWith("L")) return new LegacyPeer(await RawWebSocket.connect({ httpPort }, "/distrilock"));
+  if (name.startsWith("L")) return new OriginalPeer(await RawWebSocket.connect({ httpPort }, "/distrilock"));
   const peer = new LinePeer(await Deno.connect({ port: tcpPort }));
   if (!name.startsWith("N")) return peer;
   await peer.send(peer.encode(`{"id":1,"op":"hello","version":1,"client":{"name":"${name}"}}`), "whole");
@@ -233,7 +233,7 @@ export class LinePeer implements Peer {
   }
 }
 
-class LegacyPeer implements Peer {
+class OriginalPeer implements Peer {
   status: number | undefined;
   readonly #socket: RawWebSocket;
 

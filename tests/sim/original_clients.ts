@@ -4,12 +4,12 @@
  *
  * @module
  */
-import { GobPeer, type LegacyCommand } from "../support/daemon/original_peer.ts";
+import { GobPeer, type OriginalCommand } from "../support/daemon/original_peer.ts";
 import type { Cluster, Server } from "./cluster.ts";
 import { type Endpoint, TCP_PORT } from "./network.ts";
 import { Host, Process } from "./world.ts";
 
-const NAMES = ["legacy-a", "legacy-b"];
+const NAMES = ["original-a", "original-b"];
 const EXPECTED_ERROR = /^closed$|^internal error: (STORE_UNAVAILABLE|DRAINING)/;
 
 interface Connection {
@@ -20,7 +20,7 @@ interface Connection {
   readonly held: Map<string, number>;
 }
 
-export class LegacyClients {
+export class OriginalClients {
   /** The clients that have not finished. */
   readonly running = new Set<string>();
   readonly #connections = new Set<Connection>();
@@ -84,7 +84,7 @@ export class LegacyClients {
   }
 
   /** Sends a request and checks its response. Returns whether the connection is still open. */
-  async #request(connection: Connection, command: LegacyCommand, name: string): Promise<boolean> {
+  async #request(connection: Connection, command: OriginalCommand, name: string): Promise<boolean> {
     const { world, isLocal, disk, journal } = this.cluster;
     const { peer, far, held } = connection;
     const sentAtMs = world.nowMs;

@@ -14,7 +14,7 @@ import { createApplication, type SimulatedApplication } from "./application.ts";
 import { Cluster, type StoreKind, STORES } from "./cluster.ts";
 import { ExternalProgram } from "./external_program.ts";
 import { FAULTS } from "./faults.ts";
-import { LegacyClients } from "./original_clients.ts";
+import { OriginalClients } from "./original_clients.ts";
 import { World } from "./world.ts";
 
 /** The total length of the rounds. */
@@ -87,8 +87,8 @@ class Simulation {
 
   async run(): Promise<void> {
     const { world } = this;
-    const legacy = this.#random.oneIn(2) ? new LegacyClients(this.#cluster) : undefined;
-    legacy?.start();
+    const original = this.#random.oneIn(2) ? new OriginalClients(this.#cluster) : undefined;
+    original?.start();
     const hasLockFiles = this.#cluster.store === "directory" || this.#cluster.store === "nfs";
     const program = hasLockFiles && this.#random.oneIn(2)
       ? new ExternalProgram(this.#cluster, this.#checker)
@@ -106,7 +106,7 @@ class Simulation {
       await this.#awaitNone("No response", () => this.#cluster.network.unanswered());
     }
     program?.stop();
-    if (legacy) await this.#finishLegacy(legacy);
+    if (original) await this.#finishOriginal(original);
     // The sessions are still open, so a lock that its client does not know about would block the probes.
     await world.sleep(10_000);
     for (const server of this.#cluster.servers) {
@@ -145,11 +145,14 @@ class Simulation {
     holder.process.kill();
   }
 
-  async #finishLegacy(legacy: LegacyClients): Promise<void> {
-    legacy.stop();
-    await this.#awaitNone("[L-17] No response", () => [...legacy.running]);
-    legacy.probe();
-    await this.#awaitNone("[L-10] A name is not free although no client holds it", () => [...legacy.running]);
+  async #finishOriginal(original: OriginalClients): Promise<void> {
+    original.stop();
+    await this.#awaitNone("[L-17] No response", () => [...original.running]);
+    original.probe();
+    await this.#awaitNone(
+      "[L-10] A name is not free although no client holds it",
+      () => [...original.running],
+    );
   }
 
   get #alive(): SimulatedApplication[] {

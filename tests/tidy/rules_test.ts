@@ -68,7 +68,7 @@ Deno.test("checkRulesExist finds a rule that is defined twice", () => {
 
 const COMPATIBILITY = {
   ...PROTOCOL,
-  "docs/internals/compatibility.md": "* **[T-1]** Text.\n* **[L-2]** Legacy.\n* **[P-99]** Misplaced.\n",
+  "docs/internals/compatibility.md": "* **[T-1]** Text.\n* **[L-2]** Original.\n* **[P-99]** Misplaced.\n",
 };
 
 Deno.test("the rule checks read T and L rules from the compatibility specification", () => {

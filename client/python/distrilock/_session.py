@@ -751,7 +751,7 @@ class Session:
             self._beat = min(grace / PINGS_PER_GRACE, clock.PING_SECONDS_MAX)
             self._silence_max = min(2 * self._beat, clock.SILENCE_SECONDS_MAX)
         else:
-            heartbeat = response["heartbeatMs"] / 1000 or math.inf
+            heartbeat = response["heartbeat"] / 1000 or math.inf
             self._life = MISSED_BEATS_MAX * heartbeat
             self._beat = min(heartbeat, response.get("validFor", math.inf) / 3000)
             self._silence_max = (MISSED_BEATS_MAX - 1) * self._beat

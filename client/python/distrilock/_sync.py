@@ -473,7 +473,7 @@ class Client(BaseClient[Lock]):
                 for event in events:
                     print(event["event"], event.get("name"))
 
-        Each event has `event` (waiting, granted, converted, released, lost, broken or gave-up), `name` and
+        Each event has `event` (waiting, granted, converted, released, lost, broken or abandoned), `name` and
         `party`. `{"event": "resync"}` means that events were missed, for example during a disconnect. The
         iteration continues through outages, and ends when the watch or the client is closed.
         """

@@ -945,7 +945,7 @@ class FakeServer:
     def serve(self) -> None:
         self.connection = connection = self.listener.accept()[0]
         limits = {"frameBytesMax": 65_536}
-        hello = {"session": "s", "guarantee": "nfs", "limits": limits, "heartbeatMs": 0, **self.hello}
+        hello = {"session": "s", "guarantee": "nfs", "limits": limits, "heartbeat": 0, **self.hello}
         grant = {"name": "a", "mode": "EX", "token": 7, "guarantee": "nfs"}
         # The client may disconnect before reading a response.
         with contextlib.suppress(ConnectionError), self.listener, connection, connection.makefile("rb") as lines:
@@ -1237,7 +1237,7 @@ class FakeServerTest(unittest.TestCase):
             self.assertTrue(lock.lost.wait(TIMEOUT))
 
     def test_lock_is_lost_when_the_server_is_silent(self) -> None:
-        with FakeServer({"heartbeatMs": 500}) as server, distrilock.connect(server.url) as client:
+        with FakeServer({"heartbeat": 500}) as server, distrilock.connect(server.url) as client:
             lock = client.acquire("a")
             server.is_silent = True
             self.assertTrue(lock.lost.wait(TIMEOUT))
@@ -1598,7 +1598,7 @@ class SeveralDaemonsTest(unittest.TestCase):
             self.assertEqual(two.next_ops(3), ["hello", "cancel", "acquire"])
 
     def test_next_server_is_tried_first_after_a_server_stalls(self) -> None:
-        with FakeServer({"heartbeatMs": 500}) as one, FakeServer({}) as two:
+        with FakeServer({"heartbeat": 500}) as one, FakeServer({}) as two:
             # The duplicated listener makes the first server hang instead of refusing, which would take 500 s.
             both = [one.url, two.url]
             with one.listener.dup(), distrilock.connect(both, connect_timeout=1_000) as client:

@@ -22,10 +22,14 @@ export interface WebSocketLike {
 }
 
 /** A WebSocket constructor, such as the global `WebSocket` or the class from the `ws` package. */
-export type WebSocketMaker = new (url: string) => WebSocketLike;
+export type WebSocketConstructor = new (url: string) => WebSocketLike;
 
 /** Returns a transport opener for a WebSocket URL. `signal` aborts the connection attempt. */
-export function webSocketOpener(url: URL, signal: AbortSignal, webSocket?: WebSocketMaker): OpenTransport {
+export function webSocketOpener(
+  url: URL,
+  signal: AbortSignal,
+  webSocket?: WebSocketConstructor,
+): OpenTransport {
   return (events) =>
     new Promise((resolve, reject) => {
       const socket = new (webSocket ?? globalWebSocket(url))(url.href);
@@ -53,7 +57,7 @@ export function webSocketOpener(url: URL, signal: AbortSignal, webSocket?: WebSo
     });
 }
 
-function globalWebSocket(url: URL): WebSocketMaker {
+function globalWebSocket(url: URL): WebSocketConstructor {
   if (typeof WebSocket !== "undefined") return WebSocket;
   const hint = "Use a distrilock:// address, Node 22 or later, or the webSocket option.";
   throw unsupported(`Cannot open ${url}: this runtime has no WebSocket. ${hint}`);

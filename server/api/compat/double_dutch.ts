@@ -1,7 +1,7 @@
 /**
  * DoubleDutch's two APIs (`docs/internals/compatibility.md` section 3): the old one in plain text and the new
  * one in JSON. Every failure returns the "not acquired" body, because clients of the old API treat any other
- * body as a lock key.
+ * body as a lease key.
  *
  * @module
  */
@@ -77,7 +77,7 @@ async function textResponse(work: () => Promise<string>): Promise<HttpResponse> 
 
 /**
  * Whether a path or request line belongs to DoubleDutch's old API, whose clients treat every body other than
- * `false` as a lock key [D-1].
+ * `false` as a lease key [D-1].
  */
 export function isPlainTextApi(request: string): boolean {
   // A misconfigured base URL may add a prefix. Under /v1 and /terraform the text is part of a lock name.
@@ -209,7 +209,7 @@ class DutchLocks {
   }
 
   /**
-   * Lists the held locks that the caller may read. Lock keys are included only for the caller's own locks,
+   * Lists the held locks that the caller may read. Lease keys are included only for the caller's own locks,
    * and only when an API key protects the route.
    */
   list(request: HttpRequest): object[] {

@@ -36,8 +36,8 @@ import {
   type Channel,
   CLOSE,
   type CloseCode,
-  legacyDelivery,
   openSession,
+  originalDelivery,
   type ProtocolHandler,
   sendAndClose,
 } from "../protocol_handler.ts";
@@ -205,7 +205,7 @@ export class TextHandler implements ProtocolHandler, SessionListener {
     // The client does not know about a new grant yet. With ON it is prepared to wait.
     const hasLocks = this.#held.size > Number(type === "granted") || verb === "ON";
     const ttlMs = type === "granted" || type === "renewed" ? timeoutMs : undefined;
-    this.#channel.send(line, legacyDelivery({ sessions: this.#sessions, hasLocks, ttlMs }));
+    this.#channel.send(line, originalDelivery({ sessions: this.#sessions, hasLocks, ttlMs }));
   }
 
   #completePending(

@@ -20,8 +20,8 @@ import {
   CLOSE,
   type CloseCode,
   type Delivery,
-  legacyDelivery,
   openSession,
+  originalDelivery,
   type ProtocolHandler,
   sendAndClose,
 } from "../protocol_handler.ts";
@@ -44,7 +44,7 @@ export const REASON = {
 } as const;
 
 /** The fields that could be parsed from a request. The response echoes them. */
-export interface LegacyRequest {
+export interface OriginalRequest {
   readonly VersionMajor: number;
   readonly VersionMinor: number;
   readonly Command: number;
@@ -52,7 +52,7 @@ export interface LegacyRequest {
 }
 
 /** The fields that a response adds to the echoed request. */
-export interface LegacyOutcome {
+export interface OriginalOutcome {
   readonly Result: typeof RESULT[keyof typeof RESULT];
   readonly Reason: string;
   /** Whether the command found or left the lock held. */
@@ -60,7 +60,7 @@ export interface LegacyOutcome {
 }
 
 /** The placeholder that is echoed for an unparsable request. */
-export const NO_REQUEST: LegacyRequest = { VersionMajor: 0, VersionMinor: 1, Command: 0, LockName: "" };
+export const NO_REQUEST: OriginalRequest = { VersionMajor: 0, VersionMinor: 1, Command: 0, LockName: "" };
 
 const [MAJOR, MINOR] = [0, 1];
 const LOCK_NAME = /^[A-Za-z0-9.\-_]+$/;
@@ -74,15 +74,15 @@ const LOCK_NAME_LENGTH_MAX = 251;
  * import { deepEqual, equal } from "node:assert/strict";
  *
  * const frame = '{"VersionMajor":0,"VersionMinor":1,"Command":2,"LockName":"nightly"}';
- * const { request, fault } = parseLegacyRequest(frame);
+ * const { request, fault } = parseOriginalRequest(frame);
  * deepEqual(request, { VersionMajor: 0, VersionMinor: 1, Command: COMMAND.acquire, LockName: "nightly" });
  * equal(fault, undefined);
- * equal(parseLegacyRequest('{"VersionMinor":1,"Command":2,"LockName":"a/b"}').fault, REASON.badName);
+ * equal(parseOriginalRequest('{"VersionMinor":1,"Command":2,"LockName":"a/b"}').fault, REASON.badName);
  * ```
  */
-export function parseLegacyRequest(
+export function parseOriginalRequest(
   text: string,
-): { readonly request: LegacyRequest; readonly fault: string | undefined } {
+): { readonly request: OriginalRequest; readonly fault: string | undefined } {
   const fields = parseObject(text);
   if (!fields) return { request: NO_REQUEST, fault: REASON.badMessage };
   const { VersionMajor, VersionMinor, Command, LockName } = fields;
@@ -95,7 +95,7 @@ export function parseLegacyRequest(
   return { request, fault: validate(request) };
 }
 
-function validate({ VersionMajor, VersionMinor, Command, LockName }: LegacyRequest): string | undefined {
+function validate({ VersionMajor, VersionMinor, Command, LockName }: OriginalRequest): string | undefined {
   if (VersionMajor !== MAJOR || VersionMinor !== MINOR) return REASON.badVersion;
   if (!Object.values<number>(COMMAND).includes(Command)) return REASON.badCommand;
   if (!LOCK_NAME.test(LockName) || LockName.length > LOCK_NAME_LENGTH_MAX) return REASON.badName;
@@ -111,7 +111,7 @@ function numberOr0(value: unknown): number {
   return Math.sign(value) * Math.min(Math.abs(value), Number.MAX_SAFE_INTEGER);
 }
 
-export interface LegacyOptions {
+export interface OriginalOptions {
   readonly sessions: Sessions;
   /**
    * The permissions from the WebSocket upgrade request, since the protocol itself has no authentication.
@@ -121,7 +121,7 @@ export interface LegacyOptions {
 }
 
 /** How these clients appear in lists of holders and waiters. */
-export const LEGACY_CLIENT = { name: "a distrilock 0.1 client" };
+export const ORIGINAL_CLIENT = { name: "original distrilock client" };
 
 /** The possible outcomes of the four commands. */
 export const OUTCOME = {
@@ -133,14 +133,14 @@ export const OUTCOME = {
   notFound: outcome(RESULT.failed, REASON.notFound, false),
 } as const;
 
-export class LegacyHandler implements ProtocolHandler, SessionListener {
+export class OriginalHandler implements ProtocolHandler, SessionListener {
   readonly #sessions: Sessions;
   #access: Access | undefined;
   readonly #channel: Channel;
   #session: Session | undefined;
-  #commands: LegacyCommands | undefined;
+  #commands: OriginalCommands | undefined;
 
-  constructor({ sessions, access }: LegacyOptions, channel: Channel) {
+  constructor({ sessions, access }: OriginalOptions, channel: Channel) {
     this.#sessions = sessions;
     this.#access = access;
     this.#channel = channel;
@@ -164,7 +164,7 @@ export class LegacyHandler implements ProtocolHandler, SessionListener {
   }
 
   receive(frame: string): void {
-    const { request, fault } = parseLegacyRequest(frame);
+    const { request, fault } = parseOriginalRequest(frame);
     const commands = this.#commands ?? this.#open(request);
     if (!commands) return;
     if (fault === undefined) commands.execute(request);
@@ -172,19 +172,19 @@ export class LegacyHandler implements ProtocolHandler, SessionListener {
   }
 
   /** Opens the session. On failure, rejects `request` and closes the connection. */
-  #open(request: LegacyRequest): LegacyCommands | undefined {
+  #open(request: OriginalRequest): OriginalCommands | undefined {
     const [sessions, channel] = [this.#sessions, this.#channel];
     try {
       const access = this.#access ??= sessions.authenticator.authenticate(undefined, channel.peer);
-      this.#session = openSession(sessions, { listener: this, channel, client: LEGACY_CLIENT, access });
+      this.#session = openSession(sessions, { listener: this, channel, client: ORIGINAL_CLIENT, access });
     } catch (error) {
       const fault = faultOf(error);
       sendAndClose(channel, JSON.stringify({ ...request, ...internalError(fault) }), fault);
       return undefined;
     }
-    return this.#commands = new LegacyCommands(sessions, this.#session, {
+    return this.#commands = new OriginalCommands(sessions, this.#session, {
       respond: (request, result, hasLocks) =>
-        this.#respond(request, result, legacyDelivery({ sessions, hasLocks })),
+        this.#respond(request, result, originalDelivery({ sessions, hasLocks })),
       onLost: (fault) => fault ? this.fail(fault, CLOSE.policy) : channel.close(CLOSE.policy),
     });
   }
@@ -217,36 +217,36 @@ export class LegacyHandler implements ProtocolHandler, SessionListener {
     this.#channel.close(reason === undefined ? CLOSE.goingAway : CLOSE.policy);
   }
 
-  #respond(request: LegacyRequest, result: LegacyOutcome, delivery?: Delivery): void {
+  #respond(request: OriginalRequest, result: OriginalOutcome, delivery?: Delivery): void {
     this.#channel.send(JSON.stringify({ ...request, ...result }), delivery);
   }
 }
 
-/** Options of {@link LegacyCommands}. */
-export interface LegacyCommandsOptions {
+/** Options of {@link OriginalCommands}. */
+export interface OriginalCommandsOptions {
   /** For a resumed session: the lock id of each held name, and the highest request id so far. */
   readonly held?: Map<string, number>;
   readonly lastId?: number;
   /** `hasLocks` says whether the client already relies on a lock. */
-  respond(request: LegacyRequest, result: LegacyOutcome, hasLocks: boolean): void;
+  respond(request: OriginalRequest, result: OriginalOutcome, hasLocks: boolean): void;
   /** Disconnects the client. There is no fault if the response to a verify has just reported the loss. */
   onLost(fault: Fault | undefined): void;
 }
 
 /** Executes valid requests in a session, for a client of this daemon or for a standby's proxy. */
-export class LegacyCommands {
+export class OriginalCommands {
   readonly #sessions: Sessions;
   readonly #session: Session;
-  readonly #options: LegacyCommandsOptions;
+  readonly #options: OriginalCommandsOptions;
   /** Requests awaiting a response, by id. */
-  readonly #pending = new Map<number, LegacyRequest>();
+  readonly #pending = new Map<number, OriginalRequest>();
   /** The request id of the acquire for each held name. */
   readonly #held: Map<string, number>;
   /** Resolves when the pending request completes. Created only when the transport needs to wait. */
   #completion: PromiseWithResolvers<void> | undefined;
   #lastId: number;
 
-  constructor(sessions: Sessions, session: Session, options: LegacyCommandsOptions) {
+  constructor(sessions: Sessions, session: Session, options: OriginalCommandsOptions) {
     this.#sessions = sessions;
     this.#session = session;
     this.#options = options;
@@ -307,7 +307,7 @@ export class LegacyCommands {
   readonly #isNearby = ({ session }: Party): boolean =>
     !this.#sessions.isAtOtherDaemon(session, this.#session);
 
-  execute(request: LegacyRequest): void {
+  execute(request: OriginalRequest): void {
     const session = this.#session;
     const { Command, LockName: name } = request;
     const held = this.#held.get(name);
@@ -332,12 +332,12 @@ export class LegacyCommands {
     session.execute({ id: this.#register(request), op: "release", lock: held });
   }
 
-  #register(request: LegacyRequest): number {
+  #register(request: OriginalRequest): number {
     this.#pending.set(++this.#lastId, request);
     return this.#lastId;
   }
 
-  #complete(id: number, result: LegacyOutcome): void {
+  #complete(id: number, result: OriginalOutcome): void {
     const request = this.#pending.get(id);
     if (!request) return;
     this.#pending.delete(id);
@@ -349,16 +349,16 @@ export class LegacyCommands {
   }
 }
 
-function outcome(Result: LegacyOutcome["Result"], Reason: string, IsLocked: boolean): LegacyOutcome {
+function outcome(Result: OriginalOutcome["Result"], Reason: string, IsLocked: boolean): OriginalOutcome {
   return { Result, Reason, IsLocked };
 }
 
 /** Reports an error that the original protocol has no result for as an internal error. */
-export function internalError({ code, message }: Fault): LegacyOutcome {
+export function internalError({ code, message }: Fault): OriginalOutcome {
   return outcome(RESULT.internalError, `${code}: ${message}`, false);
 }
 
-export function badRequest(reason: string): LegacyOutcome {
+export function badRequest(reason: string): OriginalOutcome {
   return outcome(RESULT.badRequest, reason, false);
 }
 
@@ -381,7 +381,7 @@ export function lockLost(name: string, why: string): Fault {
 function refusalOutcome(
   refused: Effect & { readonly type: "refused" },
   isNearby: (holder: Party) => boolean,
-): LegacyOutcome {
+): OriginalOutcome {
   switch (refused.code) {
     case "BUSY":
       // `blockedBy` also lists waiters, which have no token.
@@ -398,12 +398,12 @@ function refusalOutcome(
   }
 }
 
-function peekOutcome(state: NameState, external: Mode | null): LegacyOutcome {
+function peekOutcome(state: NameState, external: Mode | null): OriginalOutcome {
   return external !== null || isHeld(state) ? OUTCOME.done : OUTCOME.free;
 }
 
 /** Returns the outcome of releasing or verifying a lock that this connection does not hold. */
-function notHeldOutcome(state: NameState, isNearby: (holder: Party) => boolean): LegacyOutcome {
+function notHeldOutcome(state: NameState, isNearby: (holder: Party) => boolean): OriginalOutcome {
   return isHeld({ ...state, held: state.held.filter(isNearby) }) ? OUTCOME.otherSession : OUTCOME.notFound;
 }
 
@@ -444,7 +444,7 @@ export function isGob(second: number | undefined): boolean {
 }
 
 /**
- * Decodes a stream in Go's `encoding/gob` format into JSON requests for {@link parseLegacyRequest}. Only the
+ * Decodes a stream in Go's `encoding/gob` format into JSON requests for {@link parseOriginalRequest}. Only the
  * original client's request struct is supported. Decoding stops at the first error.
  *
  * A stream is a sequence of length-prefixed messages. A negative type id introduces a type definition, and a
@@ -485,7 +485,7 @@ export class GobDecoder {
     return requests;
   }
 
-  #read(message: Uint8Array): LegacyRequest | undefined {
+  #read(message: Uint8Array): OriginalRequest | undefined {
     const reader = new GobReader(message);
     const id = reader.signedNumber();
     if (id < 0 && bytesEqual(message, definition(-id, "LockRequest", REQUEST_FIELDS))) {
@@ -493,7 +493,7 @@ export class GobDecoder {
       return undefined;
     }
     const request = id === this.#type ? readRequest(reader) : undefined;
-    if (!request) this.#fail("BAD_REQUEST", "expected a distrilock 0.1 LockRequest");
+    if (!request) this.#fail("BAD_REQUEST", "expected a LockRequest of the original distrilock");
     return request;
   }
 
@@ -522,7 +522,7 @@ export class GobEncoder {
 
   /** Converts a JSON response to gob. */
   encode(frame: string): Uint8Array {
-    const { Result, Reason, IsLocked, ...request } = JSON.parse(frame) as LegacyRequest & LegacyOutcome;
+    const { Result, Reason, IsLocked, ...request } = JSON.parse(frame) as OriginalRequest & OriginalOutcome;
     const { VersionMajor, VersionMinor, Command, LockName } = request;
     const echoed = struct([VersionMajor, VersionMinor, Command, LockName]);
     const response = message(
@@ -577,7 +577,7 @@ class GobReader {
 }
 
 /** Decodes a request struct, or returns undefined if it is invalid. */
-function readRequest(reader: GobReader): LegacyRequest | undefined {
+function readRequest(reader: GobReader): OriginalRequest | undefined {
   const request = { VersionMajor: 0, VersionMinor: 0, Command: 0, LockName: "" };
   let index = -1;
   for (let fieldDelta = reader.number(); fieldDelta !== 0; fieldDelta = reader.number()) {

@@ -15,7 +15,7 @@ import { faultOf, unavailable } from "../../runtime/refusal.ts";
 import type { Session, SessionListener } from "../../session/session.ts";
 import type { Sessions } from "../../session/sessions.ts";
 import { type Channel, CLOSE, type ProtocolHandler } from "../protocol_handler.ts";
-import { LEGACY_CLIENT, LegacyCommands, type LegacyOutcome, type LegacyRequest } from "./original.ts";
+import { ORIGINAL_CLIENT, OriginalCommands, type OriginalOutcome, type OriginalRequest } from "./original.ts";
 
 /** Resumes a session, or opens it if the active daemon does not know it. */
 export interface ProxyHello {
@@ -24,7 +24,7 @@ export interface ProxyHello {
   readonly session: string;
   readonly daemon: string;
   /** Exceeds the ids of all earlier hellos and requests. The requests that follow count on from it. */
-  readonly attempt: number;
+  readonly resumeId: number;
   /** Whether the client has been admitted before, and so is exempt from the connection limits. */
   readonly isResume: boolean;
   /** Whether to release all locks, because the client was told that its last request has failed. */
@@ -40,14 +40,14 @@ export interface ProxyHello {
 /** What a proxy sends. A connection starts with a hello or a bye, and has one request at a time. */
 export type ProxyMessage =
   | ProxyHello
-  | { readonly op: "request"; readonly request: LegacyRequest }
+  | { readonly op: "request"; readonly request: OriginalRequest }
   | { readonly op: "ping"; readonly sentMs: number }
   | { readonly op: "bye"; readonly session: string };
 
 /** What the active daemon sends. After "disconnect", the proxy closes its client's connection. */
 export type ActiveMessage =
   | { readonly op: "welcome"; readonly held: readonly string[] }
-  | { readonly op: "response"; readonly outcome: LegacyOutcome }
+  | { readonly op: "response"; readonly outcome: OriginalOutcome }
   | { readonly op: "pong"; readonly sentMs: number }
   | { readonly op: "disconnect"; readonly fault?: Fault | undefined }
   | { readonly op: "ended" };
@@ -61,7 +61,7 @@ export class ProxiedHandler implements ProtocolHandler, SessionListener {
   readonly #channel: Channel;
   #session: Session | undefined;
   /** Undefined before the hello, and after a loss, so that no request can acquire the lost lock again. */
-  #commands: LegacyCommands | undefined;
+  #commands: OriginalCommands | undefined;
 
   constructor(sessions: Sessions, channel: Channel) {
     this.#sessions = sessions;
@@ -98,7 +98,7 @@ export class ProxiedHandler implements ProtocolHandler, SessionListener {
     }
     const limitError = channel.admit(access.account, hello.isResume, hello.transport);
     if (limitError) return this.#disconnectClient(limitError);
-    const client = { host: channel.peer, ...LEGACY_CLIENT };
+    const client = { host: channel.peer, ...ORIGINAL_CLIENT };
     const session = this.#session = sessions.attachProxy(this, client, { ...hello, access });
     if (!session) return this.disconnect();
     // An acquire of the previous connection may still be waiting for the store. The proxy sends it again.
@@ -108,9 +108,9 @@ export class ProxiedHandler implements ProtocolHandler, SessionListener {
       if (hello.shouldReset) session.withdraw(id);
       else held.set(entry.resource.name, id);
     }
-    this.#commands = new LegacyCommands(sessions, session, {
+    this.#commands = new OriginalCommands(sessions, session, {
       held,
-      lastId: hello.attempt,
+      lastId: hello.resumeId,
       respond: (_request, outcome) => this.#send({ op: "response", outcome }),
       onLost: (fault) => this.#disconnectClient(fault),
     });

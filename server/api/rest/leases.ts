@@ -126,7 +126,7 @@ function readKeyHeader({ headers }: HttpRequest, name: string): string | undefin
 /** The key is passed in a header, because URLs end up in logs. */
 function keyHolderOf(request: HttpRequest): KeyHolder {
   const key = readKeyHeader(request, "Distrilock-Key");
-  if (key === undefined) throw badRequest("Lock key required: pass it in the Distrilock-Key header.");
+  if (key === undefined) throw badRequest("Lease key required: pass it in the Distrilock-Key header.");
   return { ...request.caller, key };
 }
 

@@ -75,7 +75,7 @@ export function createApp(context: HttpContext): HttpApp {
       return await handler(request);
     } catch (error) {
       if (error instanceof Refusal) return problemResponse(error.error, { status: ownStatusOf(error) });
-      context.log.error("http.failed", { error });
+      context.log.error("http.internal_error", { error });
       return problemResponse(INTERNAL_ERROR);
     }
   };

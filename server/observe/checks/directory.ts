@@ -664,6 +664,6 @@ function assessOwners(
     isExposed
       ? { ...exposed, event: "directory.exposed" }
       : access.ok(`restricted to its owner${isForGroup ? " and group" : ""}`),
-    forbidden ? { ...forbidden, event: "directory.forbidden" } : owners.ok("all files can be opened"),
+    forbidden ? { ...forbidden, event: "directory.permission_denied" } : owners.ok("all files can be opened"),
   ];
 }

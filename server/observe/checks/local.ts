@@ -22,7 +22,7 @@ export function checkContents(
 ): Finding[] {
   const path = pathOf(directory, "tokens");
   let election: Settings["election"] = "local";
-  const store = attempt("store", ({ ok }) => {
+  const store = runCheck("store", ({ ok }) => {
     election = isOnNfs(directory, libc) ? "nfs" : "local";
     compareSettings(directory, { election, lockFiles });
     ifExists(() => Deno.openSync(pathOf(directory, "journal"), { write: true }))?.close();
@@ -30,7 +30,7 @@ export function checkContents(
     return ok(`${where} ${lockFiles ? "with" : "without"} lock files`);
   });
   if (election !== "local") return [store];
-  const tokens = attempt("tokens", ({ ok }) => {
+  const tokens = runCheck("tokens", ({ ok }) => {
     using file = ifExists(() => Deno.openSync(path));
     return ok(
       file ? `after a restart, tokens continue above ${readFloor(file, path, wallMs)}` : "not created yet",
@@ -39,7 +39,7 @@ export function checkContents(
   return [store, tokens];
 }
 
-function attempt(check: string, run: (verdicts: ReturnType<typeof findings>) => Finding): Finding {
+function runCheck(check: string, run: (verdicts: ReturnType<typeof findings>) => Finding): Finding {
   try {
     return run(findings(check));
   } catch (error) {

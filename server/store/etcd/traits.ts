@@ -11,7 +11,7 @@ export const UNREACHABLE_ADVICE =
   "check that etcd is running, the URL scheme (http or https), and --etcd-ca, --etcd-cert and --etcd-key";
 
 export const ETCD: KvTraits = {
-  guarantee: "quorum",
+  guarantee: "etcd",
   hasLinearizableReads: true,
   // etcd drops proposals silently when its leader changes, so an early retry shortens the pause.
   timeoutMsMin: 500,

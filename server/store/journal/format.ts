@@ -95,7 +95,7 @@ const SESSION_FIELDS = fieldsOf<SavedSession>({
   sinceMs: 0,
   detachedUntilMs: 0,
   validForMs: 0,
-  lastAttempt: 0,
+  lastResumeId: 0,
 });
 const COMMAND_FIELDS = fieldsOf<SavedRequest["command"]>({
   names: 0,

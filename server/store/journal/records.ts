@@ -26,7 +26,7 @@ export interface SavedSession {
   /** See `Store.validForMs`. */
   readonly validForMs?: number | undefined;
   /** The request id of the last resume, which makes its retry harmless. */
-  readonly lastAttempt?: number;
+  readonly lastResumeId?: number;
 }
 
 /** The journal record of a lock or wait. A time of null means never. */

@@ -32,7 +32,7 @@ export interface SessionStatus {
   /** When its grace period ends. Infinity unless it is detached. */
   readonly dueMs: number;
   /** The request id of the last resume, or 0. */
-  readonly lastAttempt: number;
+  readonly lastResumeId: number;
 }
 
 /** Options of {@link JournalWriter}. */
@@ -176,11 +176,11 @@ export class JournalWriter implements TableJournal {
   }
 
   /** Records a session's status. */
-  updateSession(id: SessionId, { dueMs, lastAttempt }: SessionStatus): void {
+  updateSession(id: SessionId, { dueMs, lastResumeId }: SessionStatus): void {
     const session = this.#sessions.get(id);
     if (!session) return;
     const detachedUntilMs = dueMs === Infinity ? undefined : Math.ceil(this.#options.epochMs + dueMs);
-    session.saved = { ...session.saved, lastAttempt, detachedUntilMs };
+    session.saved = { ...session.saved, lastResumeId, detachedUntilMs };
     if (!session.isSaved) return;
     this.#options.protect?.(session.saved.graceMs);
     this.#records.push([id, null, session.saved]);

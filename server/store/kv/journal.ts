@@ -98,7 +98,7 @@ export class KvJournal implements JournalSink {
   /** Why transactions fail. It is the default while one is merely slow. */
   #failure: FaultReason = "failed";
   /** The number of transactions sent, and whether one is in flight. */
-  #attempts = 0;
+  #sentCount = 0;
   #isInFlight = false;
   /** The running snapshot. `first` is the position of its first chunk, once that is known. */
   #snapshot: { first?: number; isComplete: boolean } | undefined;
@@ -239,7 +239,7 @@ export class KvJournal implements JournalSink {
     assert(!host?.hasChanges, "a batch carries every change that its output depends on");
     this.#isBatchRequested = false;
     const mark = host?.gate.mark ?? 0;
-    const attemptsBefore = this.#attempts;
+    const sentBefore = this.#sentCount;
     const { puts, end } = this.#takeChunks();
     const endsSnapshot = this.#snapshot?.isComplete === true;
     const next = this.#nextHead(end);
@@ -263,7 +263,7 @@ export class KvJournal implements JournalSink {
       await this.#write([], this.#head);
     }
     if (this.#end) return;
-    assert(this.#attempts > attemptsBefore, "output waits for a transaction that was sent after it");
+    assert(this.#sentCount > sentBefore, "output waits for a transaction that was sent after it");
     assert(this.#head.end === end && this.#head.token === next.token, "output waits for its commit");
     if (endsSnapshot) this.#snapshot = undefined;
     host?.gate.release(mark);
@@ -325,14 +325,14 @@ export class KvJournal implements JournalSink {
     const bytes = next === this.#head ? this.#headBytes : encodeValue(next);
     const then = next === this.#head ? check : [...operations, put(keys.head, bytes)];
     while (!this.#end) {
-      let outcome = await this.#attempt(then);
+      let outcome = await this.#send(then);
       if (outcome === "no-space") {
         if (this.#state === "writing") {
           log.error("store.full", { finding: `${this.#describe("no-space")} See "distrilock doctor".` });
         }
         if (!this.#end) this.#state = "full";
         const mark = this.#host?.gate.mark ?? 0;
-        outcome = await this.#attempt(check);
+        outcome = await this.#send(check);
         // etcd applies the write that fills it up although it reports an error, so we may find `next` here.
         if (typeof outcome === "object" && outcome.succeeded && !this.#end) {
           this.#host?.gate.releasePongs(mark);
@@ -360,7 +360,7 @@ export class KvJournal implements JournalSink {
   /**
    * Sends one transaction that is conditional on the current head. If that fails, it returns the new head.
    */
-  async #attempt(then: readonly Operation[]): Promise<Outcome | "no-space" | "failed"> {
+  async #send(then: readonly Operation[]): Promise<Outcome | "no-space" | "failed"> {
     const { calls, keys, clock, log, stepDownMs } = this.#options;
     const { timeoutMsMin } = calls.traits;
     const sentMs = clock.now();
@@ -376,7 +376,7 @@ export class KvJournal implements JournalSink {
     this.#timeoutMs = Math.max(this.#timeoutMs, 4 * (this.#options.roundTripMs?.() ?? 0));
     assert(!this.#isInFlight, "one transaction is in flight at a time");
     this.#isInFlight = true;
-    this.#attempts++;
+    this.#sentCount++;
     try {
       const outcome = await calls.transact(transaction, Math.min(this.#timeoutMs, leftMs));
       if (outcome.succeeded || this.#hasLinearizableReads) {

@@ -74,7 +74,7 @@ public final class JavaDriver {
         return block(request);
       }
       case "once" -> {
-        var schedule = Schedule.cron(request.string("schedule"));
+        var schedule = JobSchedule.cron(request.string("schedule"));
         return Map.of("ran", client.once(name, schedule, run -> job(request)).ran());
       }
       case "consume" -> {
@@ -129,7 +129,8 @@ public final class JavaDriver {
     gates.put(request.number("id"), new CountDownLatch(1));
     String name = request.string("name");
     switch (request.string("via")) {
-      case "once" -> client.once(name, Schedule.cron("@yearly"), run -> work(request, run.lock()));
+      case "once" ->
+          client.once(name, JobSchedule.cron("@yearly"), run -> work(request, run.lock()));
       case "lead" -> client.lead(name, lock -> work(request, lock));
       default -> {
         return client.withLock(terms(request), lock -> work(request, lock));

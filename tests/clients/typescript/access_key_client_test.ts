@@ -40,7 +40,7 @@ Deno.test("a wrong, insufficient or revoked access key does not look like an out
   const flags = ["--access-keys", path, withLimit("refusalPauseMs", 1)];
   await using daemon = await startDaemon({ flags });
   const open = (name: string) =>
-    connect(daemon.url, { accessKey: testAccessKey(name), connectTimeoutMs: "2s" });
+    connect(daemon.url, { accessKey: testAccessKey(name), connectTimeout: "2s" });
   const denied = { name: "AccessDeniedError" };
   await rejects(open("eve"), denied);
   await using idle = await open("alice");

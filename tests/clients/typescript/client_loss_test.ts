@@ -51,7 +51,7 @@ Deno.test("[I-12] a client with a grace period detects the loss before the next 
   await using successor = await connect(daemon.url);
   await using client = await connect(`distrilock://127.0.0.1:${relay.port}`, {
     grace: 1_500,
-    connectTimeoutMs: 500,
+    connectTimeout: 500,
   });
   const lock = await client.acquire("a");
   const order: string[] = [];
@@ -233,11 +233,11 @@ Deno.test("connect and distrilock lock wait for a restarting daemon", async () =
   const { port } = relay;
   relay[Symbol.dispose]();
   const url = `distrilock://127.0.0.1:${port}`;
-  const connecting = connect(url, { connectTimeoutMs: 60_000 });
+  const connecting = connect(url, { connectTimeout: 60_000 });
   const args = ["lock", "job", "--connect-timeout", "60s", "--", "sh", "-c", "exit 5"];
   const running = runCommand(url, args);
   // A client that does not retry would have failed by the end of this timeout.
-  await rejects(connect(url, { connectTimeoutMs: 300 }), { code: "UNREACHABLE" });
+  await rejects(connect(url, { connectTimeout: 300 }), { code: "UNREACHABLE" });
   await using _daemon = await startDaemonProcess({ flags: ["--address", `127.0.0.1:${port}`] });
   await using client = await within("the client connects", connecting);
   ok((await client.acquire("a")).held);

@@ -39,7 +39,7 @@ Deno.test("busy, invalid and unavailable are distinct error classes", async () =
 
 Deno.test("the client and the REST API accept durations as strings", async () => {
   await using daemon = await startDaemon();
-  await using client = await connect(daemon.url, { grace: "1m", connectTimeoutMs: "5s" });
+  await using client = await connect(daemon.url, { grace: "1m", connectTimeout: "5s" });
   equal(client.grace, 60_000);
   const lock = await client.acquire("a", { ttl: "20s", maxHold: "1h", atLeast: "100ms" });
   ok(lock.remaining() > 10_000 && lock.remaining() <= 20_000);

@@ -39,7 +39,7 @@ Deno.test("calls fail as unavailable while the server is down, and the client re
   const start = () =>
     startDaemonProcess({ directory: directory.path, flags: [`--address=127.0.0.1:${first.tcpPort}`] });
   await first[Symbol.asyncDispose]();
-  await using client = createClient(first.url, { connectTimeoutMs: 1_000, grace: 1_000 });
+  await using client = createClient(first.url, { connectTimeout: 1_000, grace: 1_000 });
   const calls = [
     () => client.acquire("a"),
     () => client.tryAcquire("a"),
@@ -59,7 +59,7 @@ Deno.test("calls fail as unavailable while the server is down, and the client re
 Deno.test("a program whose client is unused, or has failed to connect, exits by itself", async () => {
   await using program = startProgram(`
     createClient("distrilock://127.0.0.1:1");
-    const failing = createClient("distrilock://127.0.0.1:1", { connectTimeoutMs: 200 });
+    const failing = createClient("distrilock://127.0.0.1:1", { connectTimeout: 200 });
     await failing.acquire("a").catch((error) => console.log(error.code));`);
   deepEqual([(await within("the program exits", program.status)).code, program.output], [0, "UNREACHABLE\n"]);
 });

@@ -142,7 +142,7 @@ Deno.test("doctor suggests group membership or chown for inaccessible files", {
     return new TextDecoder().decode(stdout) + new TextDecoder().decode(stderr);
   };
   match(await runWithoutCapabilities("doctor", "--directory", directory.path), /usermod -aG 65534 USER/);
-  const managed = ["--etcd-managed", "127.0.0.1", "--bootstrap", "--etcd-data", others];
+  const managed = ["--etcd-managed", "127.0.0.1", "--etcd-bootstrap", "--etcd-data", others];
   for (const flags of [managed, ["--audit-log", `${others}/audit`, "--directory", directory.path]]) {
     match(
       await runWithoutCapabilities("serve", "--address=127.0.0.1:0", "--http-address=off", ...flags),
@@ -167,7 +167,10 @@ Deno.test(
         "--bounding-set=-all",
       ],
     });
-    match(String(daemon.log.find(({ event }) => event === "directory.forbidden")?.advice), /^chown -R 0:0 /);
+    match(
+      String(daemon.log.find(({ event }) => event === "directory.permission_denied")?.advice),
+      /^chown -R 0:0 /,
+    );
     await using client = await connect(daemon.url);
     await rejects(client.acquire("job"), {
       code: "STORE_UNAVAILABLE",

@@ -93,7 +93,7 @@ function testLoss(
     };
     const startAnother = async () => {
       const { url } = stack.use(await start());
-      return stack.use(await connect(url, { name: "successor", connectTimeoutMs: LOSS_MS }));
+      return stack.use(await connect(url, { name: "successor", connectTimeout: LOSS_MS }));
     };
     const nextGrantMs = await body({ daemon, relay, command, tree, successor, restart, startAnother });
     const { lastBeatMs } = tree;

@@ -11,7 +11,7 @@ import {
   temporaryDirectory,
 } from "../../support/daemon/daemon.ts";
 import { openSockets } from "../../support/daemon/descriptors.ts";
-import { connectGob, connectJson, type LegacyPeer } from "../../support/daemon/original_peer.ts";
+import { connectGob, connectJson, type OriginalPeer } from "../../support/daemon/original_peer.ts";
 import { RawWebSocket } from "../../support/daemon/raw_web_socket.ts";
 import { eventually } from "../../support/eventually.ts";
 
@@ -32,7 +32,7 @@ async function exchange(socket: Deno.Conn, request: string): Promise<Opened> {
   return Object.assign(socket, { response });
 }
 
-async function peek(peer: LegacyPeer): Promise<Opened> {
+async function peek(peer: OriginalPeer): Promise<Opened> {
   return Object.assign(peer, { response: await peer.request("peek", "a") });
 }
 
@@ -182,7 +182,7 @@ Deno.test("[P-61] [I-6] the active daemon admits no more sessions than a standby
   const proxied = [];
   for (let index = 0; index < 100; index++) {
     proxied.push(stack.use(await connectJson(standby)));
-    equal(await proxied[index]!.request("acquire", `legacy-${index}`), "success");
+    equal(await proxied[index]!.request("acquire", `original-${index}`), "success");
   }
   await using clients = new AsyncDisposableStack();
   const locks = [];
@@ -196,7 +196,7 @@ Deno.test("[P-61] [I-6] the active daemon admits no more sessions than a standby
   active.kill("SIGKILL");
   for (const lock of locks) ok(await lock.verify());
   for (const [index, peer] of proxied.entries()) {
-    equal(await peer.request("verify", `legacy-${index}`), "success");
+    equal(await peer.request("verify", `original-${index}`), "success");
   }
 });
 

@@ -14,7 +14,7 @@ import {
 } from "../../support/daemon/daemon.ts";
 import { eventually, pause, within } from "../../support/eventually.ts";
 import { FakeEtcd } from "../../support/etcd/fake_etcd.ts";
-import { connectGob, connectJson, GobPeer, type LegacyPeer } from "../../support/daemon/original_peer.ts";
+import { connectGob, connectJson, GobPeer, type OriginalPeer } from "../../support/daemon/original_peer.ts";
 import { withLimits } from "../../support/daemon/limits.ts";
 import { RestPeer } from "../../support/daemon/rest_peer.ts";
 
@@ -31,7 +31,7 @@ function becomesActive({ log }: DaemonProcess): Promise<boolean> {
   return eventually("the daemon is active", () => log.some(({ event }) => event === "cluster.active"));
 }
 
-async function holding(connecting: Promise<LegacyPeer>, ...names: string[]): Promise<LegacyPeer> {
+async function holding(connecting: Promise<OriginalPeer>, ...names: string[]): Promise<OriginalPeer> {
   const peer = await connecting;
   for (const name of names) equal(await peer.request("acquire", name), "success");
   return peer;
@@ -241,14 +241,14 @@ Deno.test("[L-7] [L-8] the reason depends on the daemon that the holder is conne
   const daemons = [];
   for (let index = 0; index < 3; index++) {
     const daemon = all.use(await start(directory.path));
-    all.use(await holding(connectGob(daemon), `legacy-${index}`));
+    all.use(await holding(connectGob(daemon), `original-${index}`));
     await all.use(await connect(daemon.url)).acquire(`native-${index}`);
     daemons.push(daemon);
   }
   await new RestPeer(daemons[1]!).acquire({ name: "leased", ttl: 60_000 });
   for (const [index, daemon] of daemons.entries()) {
     using peer = await connectJson(daemon);
-    for (const name of ["leased", ...[0, 1, 2].flatMap((at) => [`legacy-${at}`, `native-${at}`])]) {
+    for (const name of ["leased", ...[0, 1, 2].flatMap((at) => [`original-${at}`, `native-${at}`])]) {
       const isNearby = name === "leased" || name.endsWith(`${index}`);
       const responses = [];
       for (const op of ["acquire", "release", "verify"] as const) {

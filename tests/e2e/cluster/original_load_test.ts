@@ -2,7 +2,11 @@
 // limit. The daemons need 6 GB of memory, below which they lower their connection limits.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { type DaemonAddress, scrape, startDaemonProcess } from "../../support/daemon/daemon.ts";
-import { LEGACY_CLIENTS, type LegacyCommand, type LegacyPeer } from "../../support/daemon/original_peer.ts";
+import {
+  ORIGINAL_CLIENTS,
+  type OriginalCommand,
+  type OriginalPeer,
+} from "../../support/daemon/original_peer.ts";
 
 const CLIENT_COUNT = 2_000;
 const ROUNDS = 3;
@@ -10,13 +14,13 @@ const OPEN_FILE_LIMIT = ["prlimit", "--nofile=20000"];
 /** The read timeout of the original's TCP client. */
 const TCP_RESPONSE_MS_MAX = 2_000;
 
-type Connect = (daemon: DaemonAddress) => Promise<LegacyPeer>;
+type Connect = (daemon: DaemonAddress) => Promise<OriginalPeer>;
 
 /** Runs all clients at once. Returns how often each response occurred, and the longest response time. */
 async function runRound(connect: Connect, first: DaemonAddress, second: DaemonAddress, prefix: string) {
   const counts: Record<string, number> = {};
   let slowestMs = 0;
-  const request = async (peer: LegacyPeer, command: LegacyCommand, name: string) => {
+  const request = async (peer: OriginalPeer, command: OriginalCommand, name: string) => {
     const startMs = performance.now();
     const key = `${command}: ${await peer.request(command, name).catch(String)}`;
     slowestMs = Math.max(slowestMs, performance.now() - startMs);
@@ -52,7 +56,7 @@ function watchSlowdown(pid: number): () => number {
   };
 }
 
-for (const [client, connect] of Object.entries(LEGACY_CLIENTS)) {
+for (const [client, connect] of Object.entries(ORIGINAL_CLIENTS)) {
   Deno.test(`[P-61] two daemons serve ${CLIENT_COUNT} clients each from one address, with ${client}`, async () => {
     await using active = await startDaemonProcess({ through: OPEN_FILE_LIMIT });
     await using standby = await startDaemonProcess({ through: OPEN_FILE_LIMIT, directory: active.directory });

@@ -5,7 +5,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "../../../client/mod.ts";
 import { CLOSE_TIMEOUT_MS } from "../../../server/net/socket.ts";
 import { type DaemonAddress, startDaemon, startOnEtcd } from "../../support/daemon/daemon.ts";
-import { connectGob, connectGobWebSocket, LEGACY_CLIENTS } from "../../support/daemon/original_peer.ts";
+import { connectGob, connectGobWebSocket, ORIGINAL_CLIENTS } from "../../support/daemon/original_peer.ts";
 import { withLimit } from "../../support/daemon/limits.ts";
 import { RawWebSocket } from "../../support/daemon/raw_web_socket.ts";
 import { FakeEtcd } from "../../support/etcd/fake_etcd.ts";
@@ -53,7 +53,7 @@ const CLIENTS: Record<string, (daemon: DaemonAddress) => Promise<Client>> = {
     });
   },
 };
-for (const [name, connectPeer] of Object.entries(LEGACY_CLIENTS)) {
+for (const [name, connectPeer] of Object.entries(ORIGINAL_CLIENTS)) {
   CLIENTS[name] = async (daemon) => {
     const peer = await connectPeer(daemon);
     const firstError = async () => codeIn(await peer.request("acquire", "a"), /^internal error: (\w+): /);

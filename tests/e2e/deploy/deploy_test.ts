@@ -157,7 +157,10 @@ Deno.test("the systemd unit uses valid settings, and its stop timeout exceeds th
     "/var/log/distrilock/audit.jsonl",
   ]);
   const three = configured(["a", "b", "c"], "b");
-  deepEqual([three.etcd, three.bootstrap], [["https://b:2379", "https://a:2379", "https://c:2379"], false]);
+  deepEqual([three.etcd, three.etcdBootstrap], [
+    ["https://b:2379", "https://a:2379", "https://c:2379"],
+    false,
+  ]);
   const [, seconds] = /^TimeoutStopSec=(\d+)s$/m.exec(read("deploy/systemd/distrilock.service")) ?? [];
   ok(Number(seconds) * 1_000 > limits.drainTimeoutMs + 15_000);
 });
@@ -199,11 +202,12 @@ Deno.test("the Compose files reference existing services, volumes, images and fl
       if (!image.includes("/distrilock:")) continue;
       equal(stop_grace_period, "45s");
       const variable = (name: string) => service.environment?.[name] ?? imageVariable(name);
-      const { address, insecure, directory, etcdManaged, bootstrap, postgresSettings } = readConfig(
-        command.slice(1),
-        variable,
-        () => "",
-      );
+      const { address, insecure, directory, etcdManaged, etcdBootstrap: bootstrap, postgresSettings } =
+        readConfig(
+          command.slice(1),
+          variable,
+          () => "",
+        );
       equal(bootstrap, false, "empty volumes must not form a new cluster");
       if (etcdManaged) {
         deepEqual(etcdManaged.filter(({ host }) => !(host in services)), []);

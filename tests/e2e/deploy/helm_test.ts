@@ -171,7 +171,7 @@ Deno.test("the chart accepts other stores and supplied credentials", { ignore },
       kubectl create job backup --from cronjob/five-distrilock-backup --warnings-as-errors`,
       JSON.stringify(values),
     );
-    const { etcdManaged, bootstrap } = await admit(api, "five-distrilock");
+    const { etcdManaged, etcdBootstrap: bootstrap } = await admit(api, "five-distrilock");
     const certificate = new X509Certificate((await api.secret("five-distrilock-tls"))["tls.crt"]!);
     deepEqual([etcdManaged?.filter(({ host }) => certificate.checkHost(host)).length, bootstrap], [5, false]);
     ok((await api.secret("five-distrilock-client-status"))["client.json"]);

@@ -46,7 +46,7 @@ distrilock repair --tokens-above 5
 distrilock init /tmp/secrets --servers localhost
 distrilock access-key check /tmp/secrets/access-keys
 tls=/tmp/secrets/servers/localhost
-distrilock serve --etcd-managed localhost --bootstrap --access-keys /tmp/secrets/access-keys \\
+distrilock serve --etcd-managed localhost --etcd-bootstrap --access-keys /tmp/secrets/access-keys \\
   --tls-cert $tls/cert.pem --tls-key $tls/key.pem &
 export DISTRILOCK_CLIENT_CONFIG=/tmp/secrets/clients/admin.json
 distrilock status --connect-timeout 1m

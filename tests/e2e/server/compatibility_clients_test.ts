@@ -80,7 +80,7 @@ const dutchClient: Try = async (daemon, work) => {
   return (await peer.request(`GET /releaseLock/nightly/${key}`)).body === "released";
 };
 
-Deno.test("[T-1] [L-13] [D-1] legacy clients of all protocols exclude each other, even after the daemon is killed", async () => {
+Deno.test("[T-1] [L-13] [D-1] clients of all compatibility protocols exclude each other, even after the daemon is killed", async () => {
   using directory = temporaryDirectory();
   using text = textClient();
   const clients = Object.entries({ text, json: jsonClient, gob: gobClient, dutch: dutchClient });

@@ -54,7 +54,7 @@ Deno.test("openDirectory supports locks, waits, conversions and watches", async 
   for await (const { event } of watch) {
     if (events.push(event) === 4) break;
   }
-  deepEqual(events, ["granted", "waiting", "gave-up", "converted"]);
+  deepEqual(events, ["granted", "waiting", "abandoned", "converted"]);
   const [listed] = await Array.fromAsync(locks.list());
   equal(listed?.name, "a");
 });
@@ -253,7 +253,7 @@ Deno.test("[I-10] openDirectory needs an access key if the daemon does, and neve
   await using locks = await openDirectory(path, { accessKey: testAccessKey("ana") });
   const lock = await locks.acquire("a");
   await first[Symbol.asyncDispose]();
-  await rejects(openDirectory(path, { connectTimeoutMs: 1_000 }), /requires access keys, and is not running/);
+  await rejects(openDirectory(path, { connectTimeout: 1_000 }), /requires access keys, and is not running/);
   await using _second = await start();
   ok(await lock.verify());
 });

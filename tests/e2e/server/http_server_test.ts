@@ -141,7 +141,7 @@ Deno.test("[H-23] a daemon at its connection limit still serves health checks, r
   equal(await http.release(), 200);
 });
 
-Deno.test("[H-23] [P-88] waiting requests with lock keys cannot exceed the connection limit", async () => {
+Deno.test("[H-23] [P-88] waiting requests with lease keys cannot exceed the connection limit", async () => {
   await using daemon = await startDaemonProcess({ flags: ["--connections-max", "3"] });
   const http = await lockOverHttp(daemon, "a");
   const locks: RestGrant[] = [];

@@ -342,7 +342,7 @@ test("the files that a crash leaves are swept, unless they are held, locked or w
 for (
   const { flags, remaining } of [
     { flags: [], remaining: ["foreign.lck"] },
-    { flags: ["--keep-files"], remaining: ["foreign.lck", "own.lck"] },
+    { flags: ["--keep-lock-files"], remaining: ["foreign.lck", "own.lck"] },
   ]
 ) {
   test(`a daemon that has used a program's file and its own leaves ${remaining.join(" and ")}`, async (fixture) => {

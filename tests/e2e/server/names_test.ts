@@ -60,7 +60,7 @@ Deno.test("no lock name creates or modifies a file outside the directory, in any
     owner: owner(),
   };
   await using peer = await connectRaw(daemon, "tcp");
-  using legacy = await RawWebSocket.connect(daemon, "/distrilock");
+  using original = await RawWebSocket.connect(daemon, "/distrilock");
   let id = 2;
   for (const name of NAMES) {
     const response = await peer.request({ id: id++, op: "acquire", name });
@@ -73,8 +73,8 @@ Deno.test("no lock name creates or modifies a file outside the directory, in any
     ) {
       ok(/^(ERR .* BAD_REQUEST .*|GIVE n \d+|)$/.test(line), JSON.stringify(line));
     }
-    await legacy.sendText(JSON.stringify({ VersionMajor: 0, VersionMinor: 1, Command: 2, LockName: name }));
-    const frame = await legacy.receive();
+    await original.sendText(JSON.stringify({ VersionMajor: 0, VersionMinor: 1, Command: 2, LockName: name }));
+    const frame = await original.receive();
     equal(frame?.opcode, OPCODE.text, name);
     for (const path of [name, encodeURIComponent(name), encodeURIComponent(encodeURIComponent(name))]) {
       if (/[\0\n\\ ]/.test(path) || /[^ -~]/.test(path)) continue;

@@ -248,7 +248,13 @@ Deno.test("serve reports an unusable file and its purpose, and exits with 69", a
       ["create the directory", file, ["--directory", file]],
       ["open the audit file", nowhere, ["--directory", directory.path, "--audit-log", nowhere]],
       ["read", nowhere, ["--etcd", "http://127.0.0.1:1", "--etcd-ca", nowhere]],
-      ["create the directory", file, ["--etcd-managed", "127.0.0.1", "--etcd-data", file, "--bootstrap"]],
+      ["create the directory", file, [
+        "--etcd-managed",
+        "127.0.0.1",
+        "--etcd-data",
+        file,
+        "--etcd-bootstrap",
+      ]],
     ] as const
   ) {
     const { code, errors } = await runCommand("", ["serve", "--http-address", "off", ...flags]);

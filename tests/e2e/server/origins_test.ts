@@ -63,7 +63,7 @@ Deno.test("[P-85] DNS rebinding is rejected, and the daemon's own host names are
   }
 });
 
-Deno.test("[L-12] the legacy WebSocket authenticates with a header or a subprotocol", async () => {
+Deno.test("[L-12] the original's WebSocket authenticates with a header or a subprotocol", async () => {
   await using daemon = await startDaemon({ accessKeys: { alice: "read,acquire:a*" } });
   const request = (...lines: string[]) =>
     rawHttp(daemon.httpPort, ["GET /distrilock HTTP/1.1", "Host: localhost", ...lines, ...UPGRADE]);
@@ -100,7 +100,7 @@ Deno.test("[L-12] the legacy WebSocket authenticates with a header or a subproto
   equal(url.status, 401);
 });
 
-Deno.test("[L-12] [P-84] an idle legacy WebSocket is closed when its access key is revoked", async () => {
+Deno.test("[L-12] [P-84] an idle WebSocket of the original's is closed when its access key is revoked", async () => {
   await using daemon = await startDaemon({ accessKeys: { alice: "acquire:a*" } });
   const protocols = ["distrilock", `bearer.${testAccessKey("alice")}`];
   const idle = new WebSocket(`ws://127.0.0.1:${daemon.httpPort}/distrilock`, protocols);

@@ -209,7 +209,7 @@ for (const [transport, connectNonReader] of Object.entries(NON_READING_PEERS)) {
     equal((await client.who("config0")).heldCount, 0);
     ok(daemon.log.some(({ event, reason }) => event === "connection.dropped" && reason === "slow reader"));
     const metrics = await (await fetch(`http://127.0.0.1:${daemon.httpPort}/metrics`)).text();
-    match(metrics, /^distrilock_slow_readers_cut_total 1$/m);
+    match(metrics, /^distrilock_output_buffer_disconnections_total 1$/m);
   });
 }
 

@@ -178,7 +178,7 @@ Deno.test({
     const errors: string[] = [];
     const log = { ...SILENT_LOG, error: (event: string) => void errors.push(event) };
     await using daemon = await startDaemon({ flags: ["--tls-cert", key, "--tls-key", key], log });
-    deepEqual(errors, ["tls.out_of_date"]);
+    deepEqual(errors, ["tls.certificate_invalid"]);
     const url = `distrilocks://localhost:${daemon.tcpPort}`;
     await rejects(connect(url, { ca: Deno.readTextFileSync(ca) }), /invalid peer certificate: .*[Ee]xpired/);
   },
@@ -288,7 +288,7 @@ Deno.test({
     const url = `distrilocks://localhost:${daemon.tcpPort}`;
     for (const liveness of ["event-loop", "process"] as const) {
       // Allow time for Deno to type-check the worker script at startup.
-      const options = { liveness, connectTimeoutMs: 60_000 };
+      const options = { liveness, connectTimeout: 60_000 };
       await using client = await connect(url, { ...options, ca: Deno.readTextFileSync(trusted.ca) });
       ok((await client.acquire(liveness)).held);
       const untrusted = { name: "ConnectionError", code: "UNSUPPORTED" };
@@ -301,7 +301,7 @@ Deno.test({
       });
     }
     await rejects(
-      connect(`distrilock://localhost:${daemon.tcpPort}`, { connectTimeoutMs: 1_000 }),
+      connect(`distrilock://localhost:${daemon.tcpPort}`, { connectTimeout: 1_000 }),
       ConnectionError,
     );
   },

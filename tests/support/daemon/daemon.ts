@@ -40,7 +40,7 @@ export const TEST_STORE = (Deno.env.get("TEST_STORE") ?? "lone") as
 export const GUARANTEE = ({
   "lone": "local",
   "directory-standby": "local",
-  "etcd-standby": "quorum",
+  "etcd-standby": "etcd",
   "postgres-standby": "postgres",
 } as const)[TEST_STORE];
 /** Daemons that would share a directory share an etcd instead. */

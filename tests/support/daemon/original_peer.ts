@@ -11,17 +11,17 @@ import { readVectors } from "../../conformance/vectors.ts";
 import type { DaemonAddress } from "./daemon.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "./raw_web_socket.ts";
 
-export type LegacyCommand = keyof typeof COMMAND;
+export type OriginalCommand = keyof typeof COMMAND;
 
 const RESULTS = ["", "failed", "success", "bad request", "internal error"];
 
-export abstract class LegacyPeer implements Disposable {
-  abstract send(command: LegacyCommand, name: string): Promise<void>;
+export abstract class OriginalPeer implements Disposable {
+  abstract send(command: OriginalCommand, name: string): Promise<void>;
   /** Returns the next response as "result" or "result: reason", or "closed". */
   abstract receive(): Promise<string>;
   abstract [Symbol.dispose](): void;
 
-  async request(command: LegacyCommand, name: string): Promise<string> {
+  async request(command: OriginalCommand, name: string): Promise<string> {
     await this.send(command, name);
     return await this.receive();
   }
@@ -31,31 +31,31 @@ function describe(result: number, reason: string): string {
   return RESULTS[result] + (reason && `: ${reason}`);
 }
 
-export async function connectJson(daemon: DaemonAddress, accessKey?: string): Promise<LegacyPeer> {
+export async function connectJson(daemon: DaemonAddress, accessKey?: string): Promise<OriginalPeer> {
   return new JsonPeer(await RawWebSocket.connect(daemon, "/distrilock", accessKey));
 }
 
-export async function connectGob({ tcpPort }: DaemonAddress): Promise<LegacyPeer> {
+export async function connectGob({ tcpPort }: DaemonAddress): Promise<OriginalPeer> {
   return new GobPeer(await Deno.connect({ port: tcpPort }));
 }
 
-export async function connectGobWebSocket(daemon: DaemonAddress, accessKey?: string): Promise<LegacyPeer> {
+export async function connectGobWebSocket(daemon: DaemonAddress, accessKey?: string): Promise<OriginalPeer> {
   return new GobWebSocketPeer(await RawWebSocket.connect(daemon, "/distrilock", accessKey));
 }
 
 /** The original's three clients. */
-export const LEGACY_CLIENTS = {
+export const ORIGINAL_CLIENTS = {
   "gob on TCP": connectGob,
   "JSON on a WebSocket": connectJson,
   "gob on a WebSocket": connectGobWebSocket,
 };
 
-class JsonPeer extends LegacyPeer {
+class JsonPeer extends OriginalPeer {
   constructor(readonly socket: RawWebSocket) {
     super();
   }
 
-  send(command: LegacyCommand, LockName: string): Promise<void> {
+  send(command: OriginalCommand, LockName: string): Promise<void> {
     return this.socket.sendText(JSON.stringify({ VersionMinor: 1, Command: COMMAND[command], LockName }));
   }
 
@@ -81,7 +81,7 @@ const DEFINITION = STREAM.subarray(0, STREAM[0]! + 1);
 const [REQUEST_TYPE, RESPONSE_TYPE] = [[0xff, 0x82], 0x84];
 
 /** Supports only names of up to 100 characters. */
-export class GobPeer extends LegacyPeer {
+export class GobPeer extends OriginalPeer {
   #hasDefined = false;
   #isOpen = true;
   #unread = Buffer.alloc(0);
@@ -90,7 +90,7 @@ export class GobPeer extends LegacyPeer {
     super();
   }
 
-  async send(command: LegacyCommand, name: string): Promise<void> {
+  async send(command: OriginalCommand, name: string): Promise<void> {
     const bytes = Uint8Array.of(...this.#hasDefined ? [] : DEFINITION, ...encodeRequest(command, name));
     this.#hasDefined = true;
     await writeAll(this.socket, bytes).catch(ignoreDisconnect);
@@ -119,12 +119,12 @@ export class GobPeer extends LegacyPeer {
 }
 
 /** Each binary frame is a gob stream of its own. */
-class GobWebSocketPeer extends LegacyPeer {
+class GobWebSocketPeer extends OriginalPeer {
   constructor(readonly socket: RawWebSocket) {
     super();
   }
 
-  send(command: LegacyCommand, name: string): Promise<void> {
+  send(command: OriginalCommand, name: string): Promise<void> {
     const payload = Uint8Array.of(...DEFINITION, ...encodeRequest(command, name));
     return this.socket.write(webSocketBytes({ opcode: OPCODE.binary, payload }));
   }
@@ -144,7 +144,7 @@ class GobWebSocketPeer extends LegacyPeer {
   }
 }
 
-function encodeRequest(command: LegacyCommand, name: string): number[] {
+function encodeRequest(command: OriginalCommand, name: string): number[] {
   const body = [...REQUEST_TYPE, 2, 1, 1, COMMAND[command], 1, name.length, ...Buffer.from(name), 0];
   return [body.length, ...body];
 }

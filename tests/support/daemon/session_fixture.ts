@@ -105,7 +105,7 @@ export class SessionFixture implements Disposable {
 
   /** Resumes a client's session on a new connection, or throws a `Refusal`. */
   resume({ session, secret }: TestClient, { access = OPEN_ACCESS, transport = "tcp" } = {}): TestClient {
-    const options = { attempt: ++lastRequestId, access, transport };
+    const options = { resumeId: ++lastRequestId, access, transport };
     const attach = (listener: SessionListener) =>
       this.sessions.resume(listener, { session: session.id, secret }, options);
     return new TestClient(attach, secret);

@@ -186,7 +186,7 @@ export class FixtureDaemon {
           ...limits,
           calls: LIBC,
           directory,
-          keepFiles: false,
+          keepLockFiles: false,
           entries: LIBC.list(directory),
           log,
         }),
@@ -217,7 +217,7 @@ export class FixtureDaemon {
 
   /** Resumes a session that the daemon has restored, and returns whether it still exists. */
   resume({ id: session }: FixtureSession): boolean {
-    const options = { attempt: ++lastRequestId, access: OPEN_ACCESS, transport: "tcp" };
+    const options = { resumeId: ++lastRequestId, access: OPEN_ACCESS, transport: "tcp" };
     const listener = { unsentBytes: 0, onEffect() {}, disconnect() {} };
     const resume = { session, secret: SECRET };
     if (!this.#restored.resumable(resume, options)) return false;

@@ -111,10 +111,14 @@ export class MemoryHarness extends StoreHarness {
       timers: this.timers,
       limits,
       ...persistence && { persistence },
-      openLockFiles: directory === undefined
-        ? undefined
-        : (host) =>
-          new LocalLockFiles(host, { ...limits, calls: LIBC, directory, keepFiles: false, log: SILENT_LOG }),
+      openLockFiles: directory === undefined ? undefined : (host) =>
+        new LocalLockFiles(host, {
+          ...limits,
+          calls: LIBC,
+          directory,
+          keepLockFiles: false,
+          log: SILENT_LOG,
+        }),
     });
     this.#resources.defer(() => this.store.close());
   }

@@ -57,7 +57,7 @@ Deno.test("connect reports a missing address", async () => {
 
 Deno.test("connect rejects durations without a unit and non-object options", async () => {
   const address = "distrilock://127.0.0.1:1";
-  for (const option of ["connectTimeoutMs", "grace"]) {
+  for (const option of ["connectTimeout", "grace"]) {
     await rejects(connect(address, { [option]: "1500" }), {
       name: "RangeError",
       message: /expected a number .* ms, got "1500"/,
@@ -70,7 +70,7 @@ Deno.test("connect rejects durations without a unit and non-object options", asy
 });
 
 Deno.test("connect rejects an unknown option", async () => {
-  await rejects(connect("distrilock://127.0.0.1:1", { graceMs: 10_000, connectTimeoutMs: 150 } as object), {
+  await rejects(connect("distrilock://127.0.0.1:1", { graceMs: 10_000, connectTimeout: 150 } as object), {
     name: "TypeError",
     message: 'Unknown option "graceMs".',
   });
@@ -78,14 +78,14 @@ Deno.test("connect rejects an unknown option", async () => {
 
 Deno.test("connect accepts a comma-separated address list", async () => {
   await rejects(
-    connect("distrilock://127.0.0.1:1, distrilock://127.0.0.1:2", { connectTimeoutMs: 150 }),
+    connect("distrilock://127.0.0.1:1, distrilock://127.0.0.1:2", { connectTimeout: 150 }),
     /^ConnectionError: Cannot connect to distrilock:\/\/127.0.0.1:1: .*\. Cannot connect to distrilock:\/\/127.0.0.1:2: /,
   );
 });
 
 Deno.test("connect does not split an address that contains a comma", async () => {
   await rejects(
-    connect(new URL("ws://127.0.0.1:1/v1/ws?a=1,2"), { connectTimeoutMs: 150 }),
+    connect(new URL("ws://127.0.0.1:1/v1/ws?a=1,2"), { connectTimeout: 150 }),
     /^ConnectionError: Cannot connect to ws:\/\/127.0.0.1:1\/v1\/ws: (?!.*Cannot connect)[^;]*$/,
   );
 });
@@ -93,7 +93,7 @@ Deno.test("connect does not split an address that contains a comma", async () =>
 Deno.test("connect rejects with ConnectionError on a closed port", async () => {
   const { port } = await listen(() => {}, (server) => Promise.resolve(server));
   for (const scheme of ["distrilock", "ws"]) {
-    await rejects(connect(`${scheme}://127.0.0.1:${port}`, { connectTimeoutMs: 150 }), (error) => {
+    await rejects(connect(`${scheme}://127.0.0.1:${port}`, { connectTimeout: 150 }), (error) => {
       ok(error instanceof ConnectionError);
       equal(error.code, "UNREACHABLE");
       ok(error.message.startsWith(`Cannot connect to ${scheme}://127.0.0.1:${port}`), error.message);
@@ -113,10 +113,10 @@ Deno.test("connect times out on an unresponsive peer", async () => {
   const ignoreInput = (socket: Socket) => socket.resume();
   await listen(ignoreInput, async ({ port }) => {
     await rejects(
-      connect(`distrilock://127.0.0.1:${port}`, { connectTimeoutMs: 20 }),
+      connect(`distrilock://127.0.0.1:${port}`, { connectTimeout: 20 }),
       /no response within 20 ms/,
     );
-    await rejects(connect(`ws://127.0.0.1:${port}`, { connectTimeoutMs: 20 }), /no response within 20 ms/);
+    await rejects(connect(`ws://127.0.0.1:${port}`, { connectTimeout: 20 }), /no response within 20 ms/);
   });
 });
 
@@ -134,8 +134,8 @@ Deno.test("connect is rejected with the reason of its signal", async () => {
 });
 
 Deno.test("connect rejects an invalid timeout", async () => {
-  for (const connectTimeoutMs of [0, -1, NaN, Infinity]) {
-    await rejects(connect("distrilock://127.0.0.1:1", { connectTimeoutMs }), RangeError);
+  for (const connectTimeout of [0, -1, NaN, Infinity]) {
+    await rejects(connect("distrilock://127.0.0.1:1", { connectTimeout }), RangeError);
   }
 });
 

@@ -68,7 +68,7 @@ Deno.test("connect uses the first reachable server, or reports every failure", a
 Deno.test("connect divides its time among the servers", async () => {
   const network = new ScriptedNetwork();
   const clock = new ManualClientClock();
-  const options = { connectTimeoutMs: 3_000 };
+  const options = { connectTimeout: 3_000 };
   const opening = connectWith(URLS, options, { dial: network.dial, clock, random: () => 1 });
   const outcome = rejects(opening, /no response within 1000 ms/);
   await settle();
@@ -96,7 +96,7 @@ Deno.test("connect reaches the first server despite a slow access key callback",
 });
 
 Deno.test("Client reconnects after a hello response so late that the session has expired", async () => {
-  const opened = await openClient({ reconnect: true, grace: 3_000, connectTimeoutMs: 4_000 });
+  const opened = await openClient({ reconnect: true, grace: 3_000, connectTimeout: 4_000 });
   const { client, network, server, clock } = opened;
   server.disconnect();
   // The grace period expires, and two hellos for a new session queue up at the stalled server.
@@ -214,19 +214,19 @@ Deno.test("[P-106] connect prefers a server with an available store, but falls b
   }
 });
 
-for (const connectTimeoutMs of [2_000, 10_000]) {
-  Deno.test(`Client does not time out because its event loop was blocked (${connectTimeoutMs} ms)`, async () => {
+for (const connectTimeout of [2_000, 10_000]) {
+  Deno.test(`Client does not time out because its event loop was blocked (${connectTimeout} ms)`, async () => {
     const [network, clock] = [new ScriptedNetwork(), new ManualClientClock()];
     const acceptAfterStall = async () => {
       await settle();
       const { server } = network;
-      clock.stall(connectTimeoutMs + 500);
+      clock.stall(connectTimeout + 500);
       await clock.advance(1);
       server.acceptHello();
       await settle();
     };
     const internals = { dial: network.dial, clock, random: () => 1 };
-    const opening = connectWith("distrilock://one", { connectTimeoutMs }, internals);
+    const opening = connectWith("distrilock://one", { connectTimeout }, internals);
     await acceptAfterStall();
     const client = await opening;
     await clock.advance(BACKOFF_MS_MAX);
@@ -330,7 +330,7 @@ Deno.test("Client.acquire reports an outage if its wait expires between sessions
   await opened.client.close();
 });
 
-Deno.test("Client.acquire reports the connection error after connectTimeoutMs", async () => {
+Deno.test("Client.acquire reports the connection error after connectTimeout", async () => {
   const opened = await openWithServers();
   for (const host of ["one", "two", "three"]) opened.network.faults.set(host, new Error(`no ${host}`));
   opened.server.disconnect();
@@ -370,7 +370,7 @@ Deno.test("Client retries all servers with backoff and reports each round", asyn
   for (const host of ["one", "two", "three"]) opened.network.faults.set(host, new Error("no route"));
   opened.server.disconnect();
   await opened.clock.advance(20_000);
-  const delays = events.flatMap((event) => event.type === "retrying" ? [event.delayMs] : []);
+  const delays = events.flatMap((event) => event.type === "retrying" ? [event.delay] : []);
   deepEqual(delays.slice(0, 4), [100, 200, 400, 800]);
   equal(delays.at(-1), BACKOFF_MS_MAX);
   equal(opened.network.tried.length, 1 + 3 * delays.length);
@@ -475,7 +475,7 @@ Deno.test("connect retries only transient errors, until its timeout", async () =
 Deno.test("connect reports a rejection in preference to timeouts", async () => {
   const urls = ["distrilock://one", "distrilock://two", "distrilock://three", "distrilock://four"];
   for (
-    const [count, connectTimeoutMs, code] of [
+    const [count, connectTimeout, code] of [
       [2, 10_000, "UNAUTHENTICATED"],
       [4, 1_000, "UNAUTHENTICATED"],
       [1, 10_000, "STORE_UNAVAILABLE"],
@@ -490,10 +490,10 @@ Deno.test("connect reports a rejection in preference to timeouts", async () => {
       return Promise.resolve(server.open);
     };
     const internals = { dial, clock, random: () => 1 };
-    const opening = connectWith(urls.slice(0, count), { connectTimeoutMs }, internals);
+    const opening = connectWith(urls.slice(0, count), { connectTimeout }, internals);
     const outcome = rejects(opening, { code, message: new RegExp(`one:13123: Cannot do it: ${code}`) });
     await settle();
-    await clock.advance(connectTimeoutMs);
+    await clock.advance(connectTimeout);
     await outcome;
   }
 });

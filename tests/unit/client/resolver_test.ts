@@ -66,9 +66,7 @@ Deno.test("the previous address is not used for a name that no longer exists", a
 Deno.test("a connection timeout names DNS if the lookup has not finished", async () => {
   using server = new NameServer();
 
-  const error = await connect(`distrilock://${server.host}`, { connectTimeoutMs: 300 }).catch((error) =>
-    error
-  );
+  const error = await connect(`distrilock://${server.host}`, { connectTimeout: 300 }).catch((error) => error);
 
   ok(server.queries.length > 0);
   match(error.message, /no response from DNS within/);

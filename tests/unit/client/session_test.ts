@@ -81,7 +81,7 @@ Deno.test("connect meets its timeout whenever the connection drops", async () =>
         })();
         return opened;
       });
-    const opening = connectWith("distrilock://one", { connectTimeoutMs: 1_000 }, { dial, clock });
+    const opening = connectWith("distrilock://one", { connectTimeout: 1_000 }, { dial, clock });
     opening.catch(() => {});
     await settle();
     await clock.advance(1_000);
@@ -302,8 +302,8 @@ Deno.test("Client.tryAcquire reports UNREACHABLE during the grace period", async
   ok(lock.held);
 });
 
-Deno.test("A detached client fails non-lock requests after connectTimeoutMs", async () => {
-  const opened = await openClient({ grace: GRACE_MS, connectTimeoutMs: 2_000 });
+Deno.test("A detached client fails non-lock requests after connectTimeout", async () => {
+  const opened = await openClient({ grace: GRACE_MS, connectTimeout: 2_000 });
   const { client, clock, network } = opened;
   await grantedLock(opened, "a");
   network.faults.set("one", REFUSED);
@@ -561,7 +561,7 @@ Deno.test("Client detects a dead server in time to resume within the grace perio
 });
 
 Deno.test("Client tries an unresponsive daemon last", async () => {
-  const cases = [["quorum", true, "two"], ["quorum", false, "one"], ["local", true, "two"]] as const;
+  const cases = [["etcd", true, "two"], ["etcd", false, "one"], ["local", true, "two"]] as const;
   for (const [guarantee, isSilent, next] of cases) {
     const opened = await openClient({ grace: GRACE_MS }, ["distrilock://one", "distrilock://two"], {
       guarantee,
@@ -697,7 +697,7 @@ Deno.test("Client abandons an idle session if its server is unreachable", async 
 });
 
 Deno.test("Client abandons an idle session if its server is unresponsive", async () => {
-  const opened = await openClient({ grace: 600_000, reconnect: true }, TWO_SERVERS, { heartbeatMs: 1_000 });
+  const opened = await openClient({ grace: 600_000, reconnect: true }, TWO_SERVERS, { heartbeat: 1_000 });
   for (let seconds = 0; seconds < 20 && opened.network.dialled.at(-1)?.address === "one"; seconds++) {
     await opened.clock.advance(1_000);
   }
@@ -1516,9 +1516,9 @@ for (const [reason, code] of [["store", "STORE_UNAVAILABLE"], ["broken", "NOT_HE
 
 for (
   const [kind, options, hello] of [
-    ["no grace period", {}, { heartbeatMs: 15_000 }],
-    ["a grace period", { grace: 10_000 }, { heartbeatMs: 15_000 }],
-    ["a validity of 10 s", {}, { guarantee: "quorum", validFor: 10_000 }],
+    ["no grace period", {}, { heartbeat: 15_000 }],
+    ["a grace period", { grace: 10_000 }, { heartbeat: 15_000 }],
+    ["a validity of 10 s", {}, { guarantee: "etcd", validFor: 10_000 }],
   ] as const
 ) {
   Deno.test(`[I-6] Lock with a ttl stays held while no timer runs, as in a hidden tab, with ${kind}`, async () => {
@@ -1561,14 +1561,14 @@ function doesNotFail(check: () => void): boolean {
   }
 }
 
-for (const guarantee of ["local", "nfs", "quorum"] as const) {
+for (const guarantee of ["local", "nfs", "etcd"] as const) {
   for (const grace of [undefined, 30_000]) {
     const kind = `${guarantee}, ${grace === undefined ? "without" : "with"} a grace period`;
     Deno.test(`[I-12] [P-95] Every held check detects session expiry despite delayed timers (${kind})`, async () => {
       for (const [check, isHeld] of Object.entries(HELD_CHECKS)) {
         const lifeMs = grace ?? 3 * 15_000;
         const more = guarantee === "local" ? {} : { validFor: 57_500 };
-        const opened = await openClient({ grace }, undefined, { guarantee, heartbeatMs: 15_000, ...more });
+        const opened = await openClient({ grace }, undefined, { guarantee, heartbeat: 15_000, ...more });
         const lock = await grantedLock(opened, "a");
         const usableMs = lifeMs - lifeMs * 0.02 - Math.min(lifeMs * 0.03, 1_000);
         opened.clock.stall(usableMs - 1);

@@ -63,7 +63,7 @@ Deno.test("WebLocks.request lets the callback finish after a loss and ignores it
 for (const unanswered of ["acquire", "who", "break"]) {
   Deno.test(`[I-17] A steal times out on an unanswered ${unanswered} and breaks nothing afterwards`, async () => {
     const { client, server, clock } = await openClient();
-    const stealing = new WebLocks(client, { stealMs: 1_000 }).request("a", { steal: true }, () => {});
+    const stealing = new WebLocks(client, { stealTimeout: 1_000 }).request("a", { steal: true }, () => {});
     const outcome = rejects(stealing, { name: "ConnectionError" });
     const held = [7, 8].map((
       token,
@@ -93,7 +93,7 @@ for (const unanswered of ["acquire", "who", "break"]) {
 
 Deno.test("[P-86] Requests deferred by a steal are sent afterwards, unless aborted or expired", async () => {
   const { client, server, clock } = await openClient();
-  const locks = new WebLocks(client, { stealMs: 0 });
+  const locks = new WebLocks(client, { stealTimeout: 0 });
   const steal = () => rejects(locks.request("a", { steal: true }, () => {}), { code: "UNREACHABLE" });
   const steals = [steal(), steal()];
   const controller = new AbortController();

@@ -306,7 +306,7 @@ Deno.test("Worker connection errors keep their code", async () => {
   fixture.network.faults.set("one", refused);
   const dial = (address: URL, signal: AbortSignal) =>
     Promise.resolve(fixture.connections.opener(address, signal));
-  const opening = connectWith("distrilock://one", { connectTimeoutMs: 1_000 }, {
+  const opening = connectWith("distrilock://one", { connectTimeout: 1_000 }, {
     dial,
     clock: fixture.clock,
   });
@@ -349,7 +349,7 @@ Deno.test("connect times out on an unresponsive worker", async () => {
   const clock = new ManualClientClock();
   const connections = new WorkerConnections({ post() {}, listen() {} }, clock);
   const dial = (address: URL, signal: AbortSignal) => Promise.resolve(connections.opener(address, signal));
-  const opening = connectWith("distrilock://one", { connectTimeoutMs: 3_000 }, { dial, clock });
+  const opening = connectWith("distrilock://one", { connectTimeout: 3_000 }, { dial, clock });
   const outcome = rejects(opening, /no response within 3000 ms/);
   await settle();
   await clock.advance(3_000);

@@ -52,7 +52,7 @@ const DEFAULTS: Config = {
   tlsKey: null,
   allowOrigin: [],
   insecure: false,
-  keepFiles: false,
+  keepLockFiles: false,
   locksMax: null,
   noLockFiles: false,
   force: false,
@@ -65,7 +65,7 @@ const DEFAULTS: Config = {
   etcdManaged: null,
   etcdSelf: null,
   etcdData: null,
-  bootstrap: false,
+  etcdBootstrap: false,
   etcdPrefix: "distrilock/",
   etcdCa: null,
   etcdCert: null,
@@ -128,7 +128,7 @@ const OPTION_CASES: readonly [
   ],
   ["--no-lock-files", "true", "NO_LOCK_FILES", "noLockFiles", true, { noLockFiles: true }],
   ["--locks-max", "7", "LOCKS_MAX", "locksMax", 7, { locksMax: 7 }],
-  ["--keep-files", "true", "KEEP_FILES", "keepFiles", true, { keepFiles: true }],
+  ["--keep-lock-files", "true", "KEEP_FILES", "keepLockFiles", true, { keepLockFiles: true }],
   [
     "--connections-max",
     "7000",
@@ -369,7 +369,7 @@ const REFUSED: readonly Refused[] = [
   ...refused("--etcd-prefix", ["a", "", "a b/", "ä/", `${"a".repeat(100)}/`], WRONG_PREFIX),
   ["certificate without key", { argv: ["--etcd-cert", "c", "--etcd", "https://h"] }, REQUIRES_KEY],
   ["user without password", { argv: ["--etcd-user", "u", "--etcd", "http://h"] }, REQUIRES_PASSWORD],
-  ...[["--no-lock-files"], ["--directory", "d"], ["--keep-files"], ["--force"]].map((option) =>
+  ...[["--no-lock-files"], ["--directory", "d"], ["--keep-lock-files"], ["--force"]].map((option) =>
     [
       `${option[0]} with etcd`,
       { argv: [...option, "--etcd", "http://h"] },
@@ -428,8 +428,8 @@ const REFUSED: readonly Refused[] = [
   ],
   [
     "camelCase flag",
-    { argv: ["--keepFiles"] },
-    'Unknown option --keepFiles for "serve". Did you mean --keep-files?',
+    { argv: ["--keepLockFiles"] },
+    'Unknown option --keepLockFiles for "serve". Did you mean --keep-lock-files?',
   ],
   [
     "port flag",
@@ -614,7 +614,7 @@ Deno.test("--etcd-managed yields etcd endpoints with the local member first", ()
 });
 
 Deno.test("a managed cluster with certificates uses TLS", () => {
-  const config = read({ argv: [...HOSTS, ...SELF, ...TLS, "--bootstrap", "--etcd-data", "/d"] });
+  const config = read({ argv: [...HOSTS, ...SELF, ...TLS, "--etcd-bootstrap", "--etcd-data", "/d"] });
   deepEqual(config.etcd?.[0], "https://10.0.0.2:2379");
   const { tls, directory, bootstrap } = managedCluster(config) ?? {};
   deepEqual({ tls, directory, bootstrap }, {
@@ -650,7 +650,7 @@ const INVALID_MANAGED: readonly (readonly [argv: readonly string[], message: str
   [[...HOSTS, "--etcd-self", "10.0.0.4"], `Invalid --etcd-self "10.0.0.4:2379": ${ONE_OF}`],
   [[...HOSTS, ...SELF, "--etcd", "http://a:1"], "Cannot combine --etcd with --etcd-managed."],
   [SELF, "Option --etcd-self requires --etcd-managed."],
-  [["--bootstrap"], "Option --bootstrap requires --etcd-managed."],
+  [["--etcd-bootstrap"], "Option --etcd-bootstrap requires --etcd-managed."],
   [["--etcd-data", "d"], "Option --etcd-data requires --etcd-managed."],
   [[...HOSTS, ...SELF, "--etcd-ca", "ca.pem"], INCOMPLETE_TLS],
   [[...HOSTS, ...SELF, ...TLS.slice(2)], INCOMPLETE_TLS],

@@ -34,7 +34,7 @@ Deno.test("an outage refuses connections, and only sessions with a grace period 
   const locks = [await client.acquire("a"), await client.acquire("b"), await fragile.acquire("c")];
   await server.startOutage();
   deepEqual(locks.map(({ held }) => held), [true, true, false]);
-  await rejects(server.connect({ connectTimeoutMs: 50 }), { code: "UNREACHABLE" });
+  await rejects(server.connect({ connectTimeout: 50 }), { code: "UNREACHABLE" });
   await server.loseLock("b");
   server.endOutage();
   await client.acquire("c");

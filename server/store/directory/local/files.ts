@@ -38,7 +38,7 @@ export function makeSubdirectory(path: string): void {
 export function inheritOwner(path: string, groupMode: number): void {
   const { uid, gid, mode } = Deno.statSync(dirname(path));
   if (Deno.build.os === "windows") return;
-  const attempt = (change: () => void) => {
+  const succeeds = (change: () => void) => {
     try {
       change();
       return true;
@@ -49,9 +49,9 @@ export function inheritOwner(path: string, groupMode: number): void {
     }
   };
   const isForGroup = (mode! & 0o020) !== 0;
-  const hasGroup = attempt(() => Deno.chownSync(path, uid, gid)) ||
-    (isForGroup && attempt(() => Deno.chownSync(path, null, gid)));
-  if (hasGroup && isForGroup) attempt(() => Deno.chmodSync(path, groupMode));
+  const hasGroup = succeeds(() => Deno.chownSync(path, uid, gid)) ||
+    (isForGroup && succeeds(() => Deno.chownSync(path, null, gid)));
+  if (hasGroup && isForGroup) succeeds(() => Deno.chmodSync(path, groupMode));
 }
 
 /**

@@ -69,7 +69,7 @@ export interface KernelLocksOptions {
   readonly lockFilesMax: number;
   readonly idleFilesMax: number;
   /** Never delete a file. */
-  readonly keepFiles: boolean;
+  readonly keepLockFiles: boolean;
   /** These replace the plain calls, which on NFS would use cached names. */
   readonly open?: LockFileCalls["open"];
   readonly isIntact?: (fd: number, path: string) => boolean;
@@ -104,7 +104,7 @@ export class KernelLocks {
   constructor(options: KernelLocksOptions) {
     this.#options = options;
     this.#calls = options.calls;
-    this.#entries = options.keepFiles ? undefined : options.entries;
+    this.#entries = options.keepLockFiles ? undefined : options.entries;
   }
 
   /**
@@ -211,7 +211,7 @@ export class KernelLocks {
     let isNew = this.#expectsNewFile;
     let fd = 0;
     for (let tries = 0; tries < TRIES; tries++) {
-      const createMode = this.#options.keepFiles ? "create-new" : "create-sticky";
+      const createMode = this.#options.keepLockFiles ? "create-new" : "create-sticky";
       fd = this.#openPath(this.#pathOf(name), isNew ? createMode : "existing");
       if (fd >= 0) return this.#adopt(name, fd, isNew);
       const kind = errnoClass(-fd);
@@ -233,7 +233,7 @@ export class KernelLocks {
         ? failure("open", name, result)
         : unavailable(`${name}${SUFFIX} is not a regular file.`);
     }
-    const isOurs = !this.#options.keepFiles && (isNew || (status.isSticky && status.size === 0));
+    const isOurs = !this.#options.keepLockFiles && (isNew || (status.isSticky && status.size === 0));
     const file: OpenFile = { name, fd, isOurs, strength: UNLOCKED, releasedAt: 0 };
     this.#markIdle(file);
     this.#files.set(name, file);

@@ -129,7 +129,7 @@ export class NfsCalls {
       ...options,
       calls,
       // Names are not coherent between hosts, so another host could still open and lock a deleted file.
-      keepFiles: true,
+      keepLockFiles: true,
       open: (path, mode) => openUncached(calls, path, mode),
       isIntact: (fd, path) => calls.read(fd, new Uint8Array(1), 0) >= 0 && calls.linksAt(fd, path) > 0,
     });

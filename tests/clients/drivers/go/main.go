@@ -115,7 +115,7 @@ func (d *driver) execute(ctx context.Context, req request) (response, error) {
 	case "renew":
 		return response{}, target.(*distrilock.Lease).Renew(ctx, millis(req.TTLMs))
 	case "once":
-		result, err := d.client.Once(ctx, req.Name, distrilock.Job{Schedule: req.Schedule}, req.job)
+		result, err := d.client.Once(ctx, req.Name, distrilock.JobSchedule{Schedule: req.Schedule}, req.job)
 		return response{Ran: &result.Ran}, err
 	case "lead":
 		failover := distrilock.WithFailover(millis(req.FailoverMs))
@@ -153,8 +153,8 @@ func (d *driver) block(ctx context.Context, req request) (resp response, err err
 	}
 	switch req.Via {
 	case "once":
-		job := func(ctx context.Context, run distrilock.Run) error { return work(ctx, run.Lock) }
-		_, err = d.client.Once(ctx, req.Name, distrilock.Job{Schedule: "@yearly"}, job)
+		job := func(ctx context.Context, run distrilock.JobContext) error { return work(ctx, run.Lock) }
+		_, err = d.client.Once(ctx, req.Name, distrilock.JobSchedule{Schedule: "@yearly"}, job)
 	case "lead":
 		err = d.client.Lead(ctx, req.Name, work)
 	default:
@@ -168,7 +168,7 @@ func (d *driver) consume(ctx context.Context, req request) error {
 	if err != nil {
 		return err
 	}
-	if err := req.job(ctx, distrilock.Run{}); err != nil {
+	if err := req.job(ctx, distrilock.JobContext{}); err != nil {
 		return err
 	}
 	return lease.Release(ctx)
@@ -202,7 +202,7 @@ func (r request) options() []distrilock.Option {
 	return opts
 }
 
-func (r request) job(context.Context, distrilock.Run) error {
+func (r request) job(context.Context, distrilock.JobContext) error {
 	if r.Fail {
 		return errors.New("the job failed")
 	}

@@ -130,7 +130,7 @@ Deno.test({
       if (event === "released") break;
       events.push(event);
     }
-    equal(events.join(), "waiting,gave-up");
+    equal(events.join(), "waiting,abandoned");
   },
 });
 
@@ -144,7 +144,7 @@ Deno.test({
     await page.goto(host.pageUrl);
     using relay = await Relay.open(Number(new URL(host.setting("websocket").url).port));
     relay.mute(1);
-    await page.evaluate(`connect("ws://127.0.0.1:${relay.port}", { grace: 15000, connectTimeoutMs: 15000 })
+    await page.evaluate(`connect("ws://127.0.0.1:${relay.port}", { grace: 15000, connectTimeout: 15000 })
       .then((client) => client.acquire("tab")).then((held) => { lock = held; })`);
     relay.mute(1);
     relay.cut();

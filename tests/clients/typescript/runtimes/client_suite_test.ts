@@ -186,7 +186,7 @@ for (const tls of [false, true]) {
 const CONNECT_ERRORS_SCRIPT = `
 const [ca, ...urls] = process.argv.slice(2);
 for (const url of urls) {
-  await connect(url, { ca, accessKey: "secret", connectTimeoutMs: 1000 }).catch(({ message }) => console.log(message));
+  await connect(url, { ca, accessKey: "secret", connectTimeout: 1000 }).catch(({ message }) => console.log(message));
 }`;
 
 Deno.test({
@@ -272,7 +272,7 @@ Deno.test("a process can exit after a TLS handshake times out", async (test) => 
   // The kernel accepts the connections.
   using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
   const program =
-    `await connect(process.argv[2], { connectTimeoutMs: 300 }).catch(({ code }) => console.log(code));`;
+    `await connect(process.argv[2], { connectTimeout: 300 }).catch(({ code }) => console.log(code));`;
   await onEveryRuntime(test, { name: "hanging", text: program }, async (run) => {
     equal(await run(`distrilocks://127.0.0.1:${listener.addr.port}`), "UNREACHABLE\n");
   });

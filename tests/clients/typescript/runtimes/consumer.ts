@@ -22,7 +22,6 @@ import {
   type ConvertOptions,
   createClient,
   type CycleParty,
-  type DaemonStatus,
   type DisconnectedEvent,
   type DrainingEvent,
   type Duration,
@@ -47,6 +46,7 @@ import {
   type Job,
   type JobContext,
   type JobOutcome,
+  type JobResult,
   type JobRun,
   type JobSchedule,
   type JobSkipReason,
@@ -72,7 +72,6 @@ import {
   type NameReport,
   type NameState,
   type OnceOptions,
-  type OnceResult,
   type Party,
   type PartyRef,
   type PostgresHealth,
@@ -86,11 +85,11 @@ import {
   type RetryingEvent,
   type ServerHealth,
   type ServerPeriod,
+  type ServerStatus,
   type SessionState,
   type Snapshot,
   type StatusEvent,
   type StatusStream,
-  STEAL_MS,
   type Term,
   type TermBody,
   type TopOptions,
@@ -107,8 +106,8 @@ import {
   WebLocks,
   type WebLockSnapshot,
   type WebLocksOptions,
+  type WebSocketConstructor,
   type WebSocketLike,
-  type WebSocketMaker,
 } from "@distrilock/client";
 
 /** References every type, so that none can silently become `any`. */
@@ -128,11 +127,11 @@ export interface Everything {
     Lock,
     Requester,
     Watch,
-    WebSocketMaker,
+    WebSocketConstructor,
     WebSocketLike,
   ];
   readonly parties: readonly [CycleParty, ExplainedHolder, ExplainedWaiter, Party, PartyRef, SessionState];
-  readonly names: readonly [ExplainedName, NameReport, NameState, ValueBlock, Labels, DaemonStatus];
+  readonly names: readonly [ExplainedName, NameReport, NameState, ValueBlock, Labels, ServerStatus];
   readonly administration: readonly [
     BackupSummary,
     RecoveryCause,
@@ -178,7 +177,7 @@ export interface Everything {
     WebLocksOptions,
   ];
   readonly requests: readonly [RequestOptions, Duration];
-  readonly once: readonly [OnceOptions, OnceResult<number>];
+  readonly once: readonly [OnceOptions, JobResult<number>];
   readonly leadership: readonly [Leader, LeadOptions, Term, TermBody];
   readonly statusStream: readonly [StatusEvent, StatusStream];
   readonly enumerations: ErrorCode | EventName | Guarantee | LossReason | Mode | ModeName;
@@ -225,7 +224,7 @@ export async function handOver(options: ClientOptions): Promise<string> {
 
 /** Exercises the Web Locks API. */
 export async function workOnTheWeb(client: Client): Promise<number> {
-  const locks = new WebLocks(client, { stealMs: STEAL_MS });
+  const locks = new WebLocks(client, { stealTimeout: "10s" });
   await locks.request("invoice/42", { ifAvailable: true }, (lock) => lock?.token ?? 0);
   return await locks.request("invoice/42", (lock) => lock.token);
 }

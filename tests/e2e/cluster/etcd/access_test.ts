@@ -124,7 +124,7 @@ Deno.test({
     await using daemon = await startDaemonProcess({ directory: path, flags });
     await using client = await connect(daemon.url);
     const lock = await client.acquire("x");
-    equal(lock.guarantee, "quorum");
+    equal(lock.guarantee, "etcd");
     await lock.release();
     const ca = Deno.readTextFileSync(`${path}/ca.pem`);
     for (const tls of [{ ca }, {}]) {

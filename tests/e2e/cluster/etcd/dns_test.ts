@@ -68,7 +68,7 @@ for (const isSecure of [false, true]) {
         const daemon = await startDaemonProcess({
           flags: [
             ...["--etcd-managed", members.join(), "--etcd-self", members[index]!, "--etcd-data", data],
-            ...["--insecure", "--bootstrap", "--peer-address", `${name}:${freePorts(1)[0]}`, ...extra],
+            ...["--insecure", "--etcd-bootstrap", "--peer-address", `${name}:${freePorts(1)[0]}`, ...extra],
           ],
           environment: { HTTP_PROXY: PROXY, HTTPS_PROXY: PROXY, NO_PROXY: "", no_proxy: "" },
           permissions: ["-A"],

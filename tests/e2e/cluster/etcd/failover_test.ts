@@ -169,7 +169,8 @@ Deno.test({
 });
 
 Deno.test({
-  name: "[T-14] [L-10] legacy clients that lose locks in an etcd outage are disconnected",
+  name:
+    "[T-14] [L-10] clients of the compatibility protocols that lose locks in an etcd outage are disconnected",
   ignore: NO_ETCD !== undefined,
   async fn() {
     await using cluster = await EtcdCluster.start({ members: 1 });

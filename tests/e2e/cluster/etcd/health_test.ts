@@ -39,7 +39,7 @@ Deno.test({
       key,
     ]);
     await Promise.all(
-      cluster.hosts.map((host, index) => host.start("--bootstrap", `--server-name=lock${index}`)),
+      cluster.hosts.map((host, index) => host.start("--etcd-bootstrap", `--server-name=lock${index}`)),
     );
     const urls = cluster.urls.join();
     const healthy = await untilCheckExits(urls, 0);

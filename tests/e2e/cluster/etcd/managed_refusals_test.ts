@@ -42,7 +42,7 @@ function writeEtcd(directory: string, version: string): string {
 
 Deno.test("a daemon without a usable etcd binary reports it and exits with 69", async () => {
   using scratch = temporaryDirectory();
-  const flags = ["--etcd-managed", "127.0.0.1:1", "--bootstrap", "--etcd-data", `${scratch.path}/data`];
+  const flags = ["--etcd-managed", "127.0.0.1:1", "--etcd-bootstrap", "--etcd-data", `${scratch.path}/data`];
   deepEqual(await runUntilExit(flags, { PATH: scratch.path }), [
     69,
     "distrilock: Cannot run etcd: it was not found in PATH. Install it (on Debian: apt-get install etcd-server).",
@@ -71,7 +71,7 @@ Deno.test({
     for (const taken of [port, port - 1]) {
       const [code, message] = await runUntilExit([
         ...["--etcd-managed", `${ADDRESS}:${taken}`, "--etcd-data", data],
-        "--bootstrap",
+        "--etcd-bootstrap",
       ]);
       equal(code, 69);
       const where = `cannot listen on ${ADDRESS.replaceAll(".", "\\.")}:${port}: Address already in use`;
@@ -79,7 +79,7 @@ Deno.test({
     }
     listener.close();
     await runUntilAwaitingBootstrap(flags);
-    const [envCode, envMessage] = await runUntilExit([...flags, "--bootstrap"], { ETCD_NAME: "x" });
+    const [envCode, envMessage] = await runUntilExit([...flags, "--etcd-bootstrap"], { ETCD_NAME: "x" });
     equal(envCode, 69);
     match(String(envMessage), /^distrilock: Cannot run etcd: .*ETCD_NAME/);
   },
@@ -92,7 +92,13 @@ Deno.test({
     using scratch = temporaryDirectory();
     const { ca, cert, key } = makeCertificates(scratch.path, "member");
     Deno.writeTextFileSync(ca, Deno.readTextFileSync(ca).repeat(100));
-    const flags = ["--etcd-managed", `${ADDRESS}:2379`, "--etcd-data", `${scratch.path}/data`, "--bootstrap"];
+    const flags = [
+      "--etcd-managed",
+      `${ADDRESS}:2379`,
+      "--etcd-data",
+      `${scratch.path}/data`,
+      "--etcd-bootstrap",
+    ];
     const [code, message] = await runUntilExit([
       ...flags,
       "--etcd-ca",
@@ -146,7 +152,7 @@ Deno.test({
     await using cluster = new ManagedHosts(scratch.path, 3);
     const [{ directory, self, tcpPort }, second] = cluster.hosts as [ManagedHost, ManagedHost];
     await using first = new ManagedHost(`${directory}-alone`, self, tcpPort, ["--etcd-managed", self]);
-    await first.start("--bootstrap");
+    await first.start("--etcd-bootstrap");
     // If enabled, etcd's JSON gateway would accept cross-site requests.
     const response = await fetch(`http://${first.self}/v3/kv/range`, {
       method: "POST",
@@ -164,7 +170,7 @@ Deno.test({
     match(String(message), /^distrilock: Cannot run etcd: .*ETCD_NAME/);
     await second.start();
     await using client = await connect(second.url);
-    equal((await within("a lock is granted", client.acquire("a"), LONG_MS)).guarantee, "quorum");
+    equal((await within("a lock is granted", client.acquire("a"), LONG_MS)).guarantee, "etcd");
   },
 });
 
@@ -175,7 +181,7 @@ Deno.test({
     using scratch = temporaryDirectory();
     await using cluster = new ManagedHosts(scratch.path, 3);
     const [first, second, third] = cluster.hosts.map(({ self }) => self);
-    const waiting = ["--bootstrap", "--etcd-self", first!, "--etcd-data", `${scratch.path}/one`];
+    const waiting = ["--etcd-bootstrap", "--etcd-self", first!, "--etcd-data", `${scratch.path}/one`];
     // This daemon's list omits the second daemon. Otherwise it might query the second one and refuse to start
     // too.
     await using one = startCommand("", [
@@ -186,7 +192,7 @@ Deno.test({
       `${first},${third}`,
     ]);
     await cluster.hosts[0]!.untilAwaitingBootstrap();
-    const flags = ["--bootstrap", "--etcd-self", second!, "--etcd-data", `${scratch.path}/two`];
+    const flags = ["--etcd-bootstrap", "--etcd-self", second!, "--etcd-data", `${scratch.path}/two`];
     const [code, message] = await runUntilExit([...flags, "--etcd-managed", cluster.members]);
     equal(code, 69);
     match(
@@ -207,7 +213,7 @@ Deno.test({
     const [, , third] = cluster.hosts;
     const data = `${third!.directory}/data`;
     const flags = ["--etcd-managed", cluster.members, "--etcd-self", third!.self, "--etcd-data", data];
-    await cluster.start("--bootstrap");
+    await cluster.start("--etcd-bootstrap");
 
     await third!.crash();
     Deno.renameSync(data, `${scratch.path}/removed`);
@@ -224,7 +230,15 @@ Deno.test({
     );
 
     third!.loseDisk();
-    const alone = ["serve", ...PORTLESS, "--etcd-managed", third!.self, "--etcd-data", data, "--bootstrap"];
+    const alone = [
+      "serve",
+      ...PORTLESS,
+      "--etcd-managed",
+      third!.self,
+      "--etcd-data",
+      data,
+      "--etcd-bootstrap",
+    ];
     await using bootstrapped = startCommand("", alone);
     while (!bootstrapped.errors.includes("daemon.ready")) {
       await new Promise((resolve) => setTimeout(resolve, 20));
@@ -253,7 +267,7 @@ Deno.test({
     const directory = `${first.directory}/data`;
     const flags = ["--etcd-managed", cluster.members, "--etcd-self", first.self, "--etcd-data", directory];
     const markers = new Markers({ directory });
-    await cluster.start("--bootstrap");
+    await cluster.start("--etcd-bootstrap");
     equal((await runCommand("", ["cluster", "bootstrap", ...flags])).code, 1);
 
     // A request that was made while the other members were away.

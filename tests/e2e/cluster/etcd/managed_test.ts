@@ -59,7 +59,7 @@ Deno.test({
   async fn() {
     using scratch = temporaryDirectory();
     await using cluster = new ManagedHosts(scratch.path, 3);
-    await cluster.start("--bootstrap");
+    await cluster.start("--etcd-bootstrap");
     for (const host of cluster.hosts) {
       deepEqual(host.states, ["new"]);
       equal(host.memberGroup, host.memberPid, "the member has its own process group, out of reach of Ctrl-C");
@@ -74,7 +74,7 @@ Deno.test({
         events.indexOf("etcd.stopped") > events.indexOf("daemon.stopped"),
         "the member stops after its daemon",
       );
-      await host.start("--bootstrap");
+      await host.start("--etcd-bootstrap");
       deepEqual(host.states, ["existing"]);
       await holder.assertHeld(cluster.urls);
     }
@@ -93,7 +93,7 @@ Deno.test({
     using scratch = temporaryDirectory();
     await using cluster = new ManagedHosts(scratch.path, 3);
     const [first, second, third] = cluster.hosts;
-    await cluster.start("--bootstrap");
+    await cluster.start("--etcd-bootstrap");
     await using holder = await LockHolder.open(cluster.urls);
 
     const orphan = first!.memberPid;
@@ -122,8 +122,8 @@ Deno.test({
 
     await third!.crash();
     third!.loseDisk();
-    await third!.start("--bootstrap");
-    deepEqual(third!.states, ["existing"], "a leftover --bootstrap creates no second cluster");
+    await third!.start("--etcd-bootstrap");
+    deepEqual(third!.states, ["existing"], "a leftover --etcd-bootstrap creates no second cluster");
     await holder.assertHeld(cluster.urls);
     // The new member counts toward the quorum, so an old member can now stop.
     first!.daemon.kill("SIGTERM");
@@ -139,13 +139,13 @@ Deno.test({
     using scratch = temporaryDirectory();
     await using cluster = new ManagedHosts(scratch.path, 3);
     const [first, second, third] = cluster.hosts;
-    await cluster.start("--bootstrap");
+    await cluster.start("--etcd-bootstrap");
     await using holder = await LockHolder.open(cluster.urls);
     for (const host of cluster.hosts) await host.crash();
     third!.loseDisk();
-    const starting = third!.start("--bootstrap");
+    const starting = third!.start("--etcd-bootstrap");
     await third!.untilAwaitingBootstrap();
-    await Promise.all([first!.start("--bootstrap"), second!.start("--bootstrap")]);
+    await Promise.all([first!.start("--etcd-bootstrap"), second!.start("--etcd-bootstrap")]);
     await within("the third host rejoins", starting, LONG_MS);
     deepEqual(third!.states, ["existing"]);
     await holder.assertHeld(cluster.urls);
@@ -164,7 +164,7 @@ Deno.test({
       await using client = await connect(cluster.urls);
       return (await client.acquire("x")).token;
     };
-    await cluster.start("--bootstrap");
+    await cluster.start("--etcd-bootstrap");
     const token = await nextToken();
     const file = `${scratch.path}/snapshot.db`;
     ok(etcdctl(["--endpoints", first!.self, "snapshot", "save", file]).success);
@@ -179,7 +179,7 @@ Deno.test({
       ]);
       ok(restored.success);
     }
-    const starting = first!.start("--bootstrap");
+    const starting = first!.start("--etcd-bootstrap");
     const other = { host: "127.0.0.1", port: Number(first!.self.split(":")[1]) };
     const self = { host: "127.0.0.1", port: -1 };
     const empty = { hosts: [other, self], self, directory: "", bootstrap: true, tls: undefined };
@@ -190,7 +190,7 @@ Deno.test({
       onWait() {},
       signal,
     });
-    await Promise.all([starting, second!.start("--bootstrap"), third!.start("--bootstrap")]);
+    await Promise.all([starting, second!.start("--etcd-bootstrap"), third!.start("--etcd-bootstrap")]);
     equal(wouldBootstrap, false);
     ok(await nextToken() > token);
   },
@@ -203,7 +203,7 @@ Deno.test({
     using scratch = temporaryDirectory();
     await using cluster = new ManagedHosts(scratch.path, 3);
     const [first, second] = cluster.hosts;
-    await cluster.start("--bootstrap");
+    await cluster.start("--etcd-bootstrap");
     await using holder = await LockHolder.open(cluster.urls);
     const former = await first!.memberId(second!);
     Deno.removeSync(`${first!.directory}/data/etcd/member`, { recursive: true });
@@ -222,7 +222,7 @@ Deno.test({
     using scratch = temporaryDirectory();
     await using cluster = new ManagedHosts(scratch.path, 1);
     const [host] = cluster.hosts;
-    await cluster.start("--bootstrap");
+    await cluster.start("--etcd-bootstrap");
     const log = `${host!.directory}/data/etcd/member/wal`;
     Deno.renameSync(log, `${log}-kept`);
     // Cause an error that has no Deno error class, like a real disk error.
@@ -245,12 +245,12 @@ Deno.test({
     const { ca, cert, key } = makeCertificates(scratch.path, "member");
     const flags = ["--etcd-ca", ca, "--etcd-cert", cert, "--etcd-key", key];
     await using cluster = new ManagedHosts(scratch.path, 3, flags);
-    await cluster.start("--bootstrap");
+    await cluster.start("--etcd-bootstrap");
     await using holder = await LockHolder.open(cluster.urls);
     const [, , third] = cluster.hosts;
     await third!.crash();
     third!.loseDisk();
-    await third!.start("--bootstrap");
+    await third!.start("--etcd-bootstrap");
     deepEqual(third!.states, ["existing"]);
     await holder.assertHeld(cluster.urls);
   },

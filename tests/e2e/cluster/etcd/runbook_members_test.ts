@@ -112,7 +112,7 @@ async function replaceKeys(lab: RunbookLab): Promise<void> {
     "the forwarding key that an intruder could read is replaced",
   );
   await rejects(lab.connect("app1", { accessKey: oldAccess.accessKey }), { code: "UNAUTHENTICATED" });
-  await rejects(lab.connect("app1", { ca: oldAccess.ca, connectTimeoutMs: 1_000 }), /certificate/i);
+  await rejects(lab.connect("app1", { ca: oldAccess.ca, connectTimeout: 1_000 }), /certificate/i);
   equal(lab.clientConfig("app1").ca.includes(oldAccess.ca), false, "clients no longer trust the old CA");
   for (const host of THREE) {
     equal((await lab.run(`cmp -s old/servers/${host}/key.pem secrets/servers/${host}/key.pem`)).code, 1);

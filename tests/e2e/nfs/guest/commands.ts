@@ -40,11 +40,11 @@ Deno.test("[I-2] [I-21] a damaged journal is reported, and repair keeps the inta
 
   await hosts.start("b");
   await soon("the damage is logged", () => hosts.hasLogged("b", "store.journal_damaged"));
-  await rejects(hosts.connect("b", { connectTimeoutMs: 2_000 }));
+  await rejects(hosts.connect("b", { connectTimeout: 2_000 }));
   const { code, text } = await program("host-a", "repair", "--directory", mountOf("a") + hosts.directory);
   equal(code, 0, text);
 
-  const next = await hosts.connect("b", { connectTimeoutMs: 30_000 });
+  const next = await hosts.connect("b", { connectTimeout: 30_000 });
   equal((await next.who("kept")).heldCount, 1);
   equal((await next.who("last")).heldCount, 1);
 });
@@ -72,7 +72,7 @@ Deno.test("[I-1] openDirectory on two hosts shares one helper, and replaces it w
   await using _helpers = {
     [Symbol.asyncDispose]: () => killHelpers(onA).then(() => killHelpers(onB)),
   };
-  const options = { grace: 60_000, connectTimeoutMs: 30_000 };
+  const options = { grace: 60_000, connectTimeout: 30_000 };
   await using one = await openDirectory(onA, options);
   const lock = await one.acquire("job");
   await using other = await openDirectory(onB, options);

@@ -35,7 +35,7 @@ Deno.test("a dead host leaves no NFS delegation that delays the start of a daemo
   await using _fault = await cutNfs("a");
   const startMs = performance.now();
   await hosts.start("b");
-  const other = await hosts.connect("b", { connectTimeoutMs: 30_000 });
+  const other = await hosts.connect("b", { connectTimeout: 30_000 });
   equal((await other.who("job")).held[0]?.token, lease.token);
   ok(performance.now() - startMs < NFS_LEASE_MS / 2);
 });

@@ -202,7 +202,7 @@ Deno.test("fitTimes always leaves time for a renewal after a third of the lifeti
 
 Deno.test("[P-18] fitToGuarantee fits the cleanup time within the lock's validity when there is no grace period", () => {
   const times = fitTimes({ ...GRACEFUL, graceMs: 0, killAfterMs: 5_000 });
-  const fitted = (guaranteedMs: number, guarantee: "local" | "nfs" | "quorum" = "quorum") => {
+  const fitted = (guaranteedMs: number, guarantee: "local" | "nfs" | "etcd" = "etcd") => {
     const { killAfterMs, leadMs } = fitToGuarantee(times, { guarantee, guaranteedMs });
     return [killAfterMs, leadMs];
   };
@@ -212,7 +212,7 @@ Deno.test("[P-18] fitToGuarantee fits the cleanup time within the lock's validit
   deepEqual(fitted(9_000, "local"), [5_000, 5_250]);
   deepEqual(fitted(1_000, "local"), [350, 600]);
   const graced = fitTimes(GRACEFUL);
-  deepEqual(fitToGuarantee(graced, { guarantee: "quorum", guaranteedMs: 9_000 }), graced);
+  deepEqual(fitToGuarantee(graced, { guarantee: "etcd", guaranteedMs: 9_000 }), graced);
   const atOnce = fitTimes({ isGraceful: false, graceMs: 0 });
-  deepEqual(fitToGuarantee(atOnce, { guarantee: "quorum", guaranteedMs: 800 }), { ...atOnce, leadMs: 200 });
+  deepEqual(fitToGuarantee(atOnce, { guarantee: "etcd", guaranteedMs: 800 }), { ...atOnce, leadMs: 200 });
 });

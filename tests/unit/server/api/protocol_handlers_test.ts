@@ -4,7 +4,7 @@ import fc from "fast-check";
 import { deepEqual, equal, ok } from "node:assert/strict";
 import type { HelloResponse, PingResponse } from "../../../../client/protocol/messages.ts";
 import type { Channel } from "../../../../server/api/protocol_handler.ts";
-import { COMMAND, LegacyHandler, RESULT } from "../../../../server/api/compat/original.ts";
+import { COMMAND, OriginalHandler, RESULT } from "../../../../server/api/compat/original.ts";
 import { NativeHandler } from "../../../../server/api/native.ts";
 import { NO_NONCE, parseTextLine, TextHandler } from "../../../../server/api/compat/godistlock.ts";
 import { OPEN_ACCESS } from "../../../../server/auth/access.ts";
@@ -177,15 +177,15 @@ Deno.test("[T-3] GoDistLock: the error for any invalid input is one printable li
   }));
 });
 
-function connectLegacy() {
+function connectOriginal() {
   const script = new ScriptedSessions();
-  const handler = new LegacyHandler({ sessions: script.sessions, access: OPEN_ACCESS }, script.channel);
+  const handler = new OriginalHandler({ sessions: script.sessions, access: OPEN_ACCESS }, script.channel);
   const send = (command: keyof typeof COMMAND, name: string) =>
-    script.send(handler, legacyFrame(command, name));
+    script.send(handler, originalFrame(command, name));
   return { send, handler, script };
 }
 
-function legacyFrame(command: keyof typeof COMMAND, LockName: string): string {
+function originalFrame(command: keyof typeof COMMAND, LockName: string): string {
   return JSON.stringify({ VersionMajor: 0, VersionMinor: 1, Command: COMMAND[command], LockName });
 }
 
@@ -202,7 +202,7 @@ function describeResponses({ frames }: ScriptedSessions): string[] {
 }
 
 Deno.test("original protocol: delayed responses are matched to their requests", () => {
-  const { send, script } = connectLegacy();
+  const { send, script } = connectOriginal();
   const first = send("acquire", "a");
   const second = send("acquire", "b");
 
@@ -216,7 +216,7 @@ Deno.test("original protocol: delayed responses are matched to their requests", 
 });
 
 Deno.test("[L-8] original protocol: a new acquire starts while a release is pending", () => {
-  const { send, script } = connectLegacy();
+  const { send, script } = connectOriginal();
   const first = send("acquire", "a");
   script.grant(first, { token: 8 });
   send("release", "a");
@@ -228,7 +228,7 @@ Deno.test("[L-8] original protocol: a new acquire starts while a release is pend
 });
 
 Deno.test("[L-9] original protocol: a verify that discovers a loss gets its response before the disconnect", () => {
-  const { send, script } = connectLegacy();
+  const { send, script } = connectOriginal();
   const acquire = send("acquire", "a");
   script.grant(acquire, { token: 8 });
 
@@ -244,7 +244,7 @@ Deno.test("[L-9] original protocol: a verify that discovers a loss gets its resp
 });
 
 Deno.test("[L-11] original protocol: a failure of the store is an internal error", () => {
-  const { send, script } = connectLegacy();
+  const { send, script } = connectOriginal();
   const acquire = send("acquire", "a");
 
   script.refuse(acquire, "STORE_UNAVAILABLE", "Cannot lock a.lck: EIO");
@@ -255,10 +255,10 @@ Deno.test("[L-11] original protocol: a failure of the store is an internal error
 });
 
 Deno.test("[L-11] original protocol: a draining server reports DRAINING and closes the connection", () => {
-  const { handler, script } = connectLegacy();
+  const { handler, script } = connectOriginal();
   script.isDraining = true;
 
-  handler.receive(legacyFrame("peek", "a"));
+  handler.receive(originalFrame("peek", "a"));
 
   deepEqual(describeResponses(script), [
     "peek a: internalError (DRAINING: The server is shutting down. Retry, or use another server.), free",

@@ -41,7 +41,7 @@ async function startActive(flags: readonly string[] = []) {
   resources.defer(() => forwarder.close());
   await eventually("the link is up", () => forwarder.status?.isServing);
   const client = resources.use(await connect(url, { grace: 0 }));
-  const hello = (attempt: number, session = "session") => {
+  const hello = (resumeId: number, session = "session") => {
     const inbox: (ActiveMessage | "closed")[] = [];
     const transport = forwarder.connectProxy("127.0.0.1", {
       onMessage: (text) => inbox.push(JSON.parse(text)),
@@ -53,7 +53,7 @@ async function startActive(flags: readonly string[] = []) {
       op: "hello",
       session,
       daemon: "standby",
-      attempt,
+      resumeId,
       transport: "tcp",
       validityMs: 10_000,
       ...flags,

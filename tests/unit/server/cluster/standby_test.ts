@@ -118,7 +118,7 @@ Deno.test("a standby reports its own health and metrics, also on a connection th
   });
   equal((await standby.rest.request("GET /livez")).status, 200);
   equal((await standby.rest.request("GET /")).status, 200, "the web UI loads, and can show the outage");
-  await rejects(connect(standby.url, { connectTimeoutMs: 2_000 }), { code: "STORE_UNAVAILABLE" });
+  await rejects(connect(standby.url, { connectTimeout: 2_000 }), { code: "STORE_UNAVAILABLE" });
   cluster.etcd.isDown = false;
 });
 

@@ -78,7 +78,7 @@ Deno.test("[P-134] under load, uncontended holds are dropped before contended on
   for (let count = 0; count < 20_000; count++) fixture.lock("routine");
   fixture.lock("hot", 101);
   await fixture.nextSecond();
-  equal(fixture.entries().filter(({ behind }) => behind).length, 100);
+  equal(fixture.entries().filter(({ blocker }) => blocker).length, 100);
   ok(fixture.entries().length < 4_000, "most routine holds are dropped");
   match(fixture.gaps()[0]!.message, /^Short, uncontended holds/);
 });

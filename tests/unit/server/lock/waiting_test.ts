@@ -287,8 +287,8 @@ Deno.test("the watcher receives each name's events in order", () => {
   );
   deepEqual(takeLockEvents(fixture), [
     ...["granted a1 x", "waiting b1 x", "waiting c1 x", "waiting d2 x", "waiting e1 x", "waiting f1 x"],
-    ...["gave-up e1 x", "gave-up f1 x session", "gave-up c1 x", "lost a1 x expired", "granted b1 x"],
-    ...["lost b1 x store", "granted d2 x", "waiting g1 x", "gave-up g1 x", "lost d2 x session"],
+    ...["abandoned e1 x", "abandoned f1 x session", "abandoned c1 x", "lost a1 x expired", "granted b1 x"],
+    ...["lost b1 x store", "granted d2 x", "waiting g1 x", "abandoned g1 x", "lost d2 x session"],
   ]);
 });
 
@@ -319,7 +319,7 @@ Deno.test("a refused request produces an event only if it had waited", () => {
   );
   deepEqual(takeLockEvents(fixture), [
     ...["granted a1 x", "waiting b1 x", "waiting c1 x", "waiting c1 y", "released a1 x"],
-    ...["gave-up b1 x", "gave-up c1 x", "gave-up c1 y", "waiting d4 x", "gave-up d4 x"],
+    ...["abandoned b1 x", "abandoned c1 x", "abandoned c1 y", "waiting d4 x", "abandoned d4 x"],
   ]);
 });
 

@@ -39,7 +39,9 @@ Deno.test("Board.apply: a grant promotes the waiter, and a release removes the n
 });
 
 Deno.test("Board.apply: every event is idempotent", () => {
-  for (const event of ["waiting", "granted", "converted", "released", "lost", "broken", "gave-up"] as const) {
+  for (
+    const event of ["waiting", "granted", "converted", "released", "lost", "broken", "abandoned"] as const
+  ) {
     const boards = [1, 2].map((times) => {
       const board = boardWith(state("a", [party(1)], [party(2)]));
       for (let time = 0; time < times; time++) applyEvent(board, event, "a", party(2));
@@ -64,7 +66,7 @@ Deno.test("Board.apply: pending and abandoned conversions leave the lock held", 
   applyEvent(board, "waiting", "a", party(1, { mode: "PR", convertingTo: "EX" }));
   equal(board.get("a")?.held[0]?.convertingTo, "EX");
   equal(board.waitingCount, 0);
-  applyEvent(board, "gave-up", "a", party(1, { mode: "PR", convertingTo: "EX" }));
+  applyEvent(board, "abandoned", "a", party(1, { mode: "PR", convertingTo: "EX" }));
   equal(board.get("a")?.held[0]?.convertingTo, undefined);
   applyEvent(board, "converted", "a", party(1, { mode: "EX" }));
   equal(board.get("a")?.held[0]?.mode, "EX");
@@ -106,7 +108,7 @@ Deno.test("Board.contended: lists names with waiters, and every change bumps the
   applyEvent(board, "waiting", "b", party(4));
   deepEqual(names(), ["a", "b"]);
   ok(board.version > version);
-  applyEvent(board, "gave-up", "a", party(2));
+  applyEvent(board, "abandoned", "a", party(2));
   deepEqual(names(), ["b"]);
 });
 

@@ -16,12 +16,12 @@ export const CONNECTION_CASES: Cases<ConnectionFixture> = {
   "connect rejects with a ConnectionError if the port is closed": async (fixture) => {
     const relay = await fixture.start("relays");
     await fixture.stop("relays", relay);
-    const options = { webSocket: fixture.setting.webSocket, connectTimeoutMs: 300 };
+    const options = { webSocket: fixture.setting.webSocket, connectTimeout: 300 };
     equal((await failure(connect(relay.url, options), ConnectionError)).code, "UNREACHABLE");
   },
 
   "connect times out if the server does not respond": async ({ setting: { muteUrl, webSocket } }) => {
-    const error = await failure(connect(muteUrl, { webSocket, connectTimeoutMs: 50 }), ConnectionError);
+    const error = await failure(connect(muteUrl, { webSocket, connectTimeout: 50 }), ConnectionError);
     ok(error.message.includes("no response within 50 ms"), error.message);
   },
 
@@ -124,7 +124,7 @@ export const CONNECTION_CASES: Cases<ConnectionFixture> = {
     const { muteUrl, url } = fixture.setting;
     const client = await within(
       "the client connects to the second server",
-      fixture.openAt([muteUrl, url], { connectTimeoutMs: 8_000 }),
+      fixture.openAt([muteUrl, url], { connectTimeout: 8_000 }),
     );
     ok(await client.tryAcquire(fixture.name()), "the second server grants locks");
   },

@@ -119,7 +119,7 @@ final class DefaultLockClient implements LockClient {
   }
 
   @Override
-  public <E extends Exception> JobResult once(LockRequest request, Schedule schedule, Job<E> job)
+  public <E extends Exception> JobResult once(LockRequest request, JobSchedule schedule, Job<E> job)
       throws E, InterruptedException {
     return new JobRunner<>(pool, request, schedule, job).run();
   }
@@ -131,10 +131,10 @@ final class DefaultLockClient implements LockClient {
   }
 
   @Override
-  public LockReport who(String name) {
+  public NameReport who(String name) {
     var fields = Json.object("name", pool.settings.qualify(name));
     Message report = Operation.query(pool, "who", fields, false).join();
-    return new LockReport(
+    return new NameReport(
         report.objects("held", Message::toParty),
         report.objects("waiting", Message::toParty),
         (int) report.number("heldCount"),

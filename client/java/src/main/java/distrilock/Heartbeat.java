@@ -88,7 +88,7 @@ final class Heartbeat {
     if (hasGrace()) {
       intervalMs = Math.min(lifetimeMs / PINGS_PER_GRACE, INTERVAL_MS_MAX);
     } else {
-      long heartbeatMs = hello.number("heartbeatMs");
+      long heartbeatMs = hello.number("heartbeat");
       intervalMs = heartbeatMs > 0 ? heartbeatMs : Moment.FOREVER_MS;
       lifetimeMs = MISSED_HEARTBEATS * intervalMs;
       if (hello.has("validFor")) {

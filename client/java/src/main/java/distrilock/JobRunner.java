@@ -13,10 +13,10 @@ final class JobRunner<E extends Exception> {
   private final Moment invoked = Moment.now();
   private final SessionPool pool;
   private final LockRequest request;
-  private final Schedule schedule;
+  private final JobSchedule schedule;
   private final LockClient.Job<E> job;
 
-  JobRunner(SessionPool pool, LockRequest request, Schedule schedule, LockClient.Job<E> job) {
+  JobRunner(SessionPool pool, LockRequest request, JobSchedule schedule, LockClient.Job<E> job) {
     this.pool = pool;
     this.request = request.kind("job");
     this.schedule = schedule;
@@ -85,13 +85,13 @@ final class JobRunner<E extends Exception> {
     return new JobResult(true, "");
   }
 
-  private static JobRun describe(HeldLock lock, Message start) {
+  private static JobContext describe(HeldLock lock, Message start) {
     Optional<Instant> lastSuccess =
         Optional.of(start.object("lastSuccess"))
             .filter(run -> run.has("due"))
             .map(run -> Instant.ofEpochMilli(run.number("due")));
     Instant due = Instant.ofEpochMilli(start.number("due"));
-    return new JobRun(lock, due, (int) start.number("attempt"), lastSuccess);
+    return new JobContext(lock, due, (int) start.number("attempt"), lastSuccess);
   }
 
   private void recordFailure(SessionLock lock, Moment granted, Throwable failure) {
@@ -107,7 +107,7 @@ final class JobRunner<E extends Exception> {
     } else {
       String text = failure.toString();
       String error = text.substring(0, Math.min(text.length(), ERROR_LENGTH_MAX));
-      fields = Json.object("outcome", "failed", "error", schedule.has("hideError") ? null : error);
+      fields = Json.object("outcome", "failed", "error", schedule.has("noCapture") ? null : error);
     }
     lock.report("finishJob", fields); // The server counts an unrecorded run as a failure anyway.
   }

@@ -33,7 +33,7 @@ public interface LockClient extends AutoCloseable {
   /** One run of a scheduled job. */
   @FunctionalInterface
   interface Job<E extends Exception> {
-    void run(JobRun run) throws E, InterruptedException;
+    void run(JobContext run) throws E, InterruptedException;
   }
 
   /** One term as the leader. */
@@ -154,8 +154,8 @@ public interface LockClient extends AutoCloseable {
   /** Also extends the lease to at least {@code ttl}, instead of its current TTL. */
   Lease startAttempt(LeaseId id, int attempt, Duration ttl);
 
-  /** Like {@link #once(LockRequest, Schedule, Job)}, with default options. */
-  default <E extends Exception> JobResult once(String name, Schedule schedule, Job<E> job)
+  /** Like {@link #once(LockRequest, JobSchedule, Job)}, with default options. */
+  default <E extends Exception> JobResult once(String name, JobSchedule schedule, Job<E> job)
       throws E, InterruptedException {
     return once(LockRequest.of(name), schedule, job);
   }
@@ -166,7 +166,7 @@ public interface LockClient extends AutoCloseable {
    * run fails. A success that cannot be recorded throws and may be repeated, so make the job
    * idempotent.
    */
-  <E extends Exception> JobResult once(LockRequest request, Schedule schedule, Job<E> job)
+  <E extends Exception> JobResult once(LockRequest request, JobSchedule schedule, Job<E> job)
       throws E, InterruptedException;
 
   /** Like {@link #lead(LockRequest, Duration, Term)}, with a failover of 15 s. */
@@ -188,7 +188,7 @@ public interface LockClient extends AutoCloseable {
       throws E, InterruptedException;
 
   /** Returns the holders and waiters of a name. That may be out of date when you read it. */
-  LockReport who(String name);
+  NameReport who(String name);
 
   /** Throws unless a server responds and accepts the access key. Takes at most 2 s. */
   void ping();

@@ -213,7 +213,7 @@ class LockClientTest extends ClientFixture {
       assertEquals(
           new Party("billing", party.host(), pid, Mode.EXCLUSIVE, token, "rebill", labels), party);
       assertEquals(
-          new LockReport(List.of(party), List.of(), 1, 0, Optional.empty()), client.who(name));
+          new NameReport(List.of(party), List.of(), 1, 0, Optional.empty()), client.who(name));
     }
   }
 
@@ -255,22 +255,22 @@ class LockClientTest extends ClientFixture {
 
   @Test
   void acceptsJavaZonesAndDurationsInSchedules() throws Exception {
-    var daily = Schedule.cron("0 3 * * *").zone(ZoneId.of("Z"));
+    var daily = JobSchedule.cron("0 3 * * *").zone(ZoneId.of("Z"));
     assertTrue(client.once(name + "a", daily, run -> assertEquals(1, run.attempt())).ran());
     assertEquals(new JobResult(false, "succeeded"), client.once(name + "a", daily, run -> fail()));
     client.once(name + "a", daily.force(), run -> assertTrue(run.lastSuccess().isPresent()));
-    assertTrue(client.once(name + "b", Schedule.every(Duration.ofHours(1)), run -> {}).ran());
+    assertTrue(client.once(name + "b", JobSchedule.every(Duration.ofHours(1)), run -> {}).ran());
   }
 
   @Test
   void recordsWhyAJobHasFailed() {
-    var yearly = Schedule.cron("@yearly");
+    var yearly = JobSchedule.cron("@yearly");
     LockClient.Job<RuntimeException> failing =
         run -> {
           throw new IllegalStateException("secret");
         };
     assertThrows(IllegalStateException.class, () -> client.once(name, yearly, failing));
-    assertThrows(IllegalStateException.class, () -> client.once(name, yearly.hideError(), failing));
+    assertThrows(IllegalStateException.class, () -> client.once(name, yearly.noCapture(), failing));
     var limited = request.maxHold(Duration.ofSeconds(1));
     assertThrows(
         LockLostException.class, () -> client.once(limited, yearly, run -> Thread.sleep(10_000)));

@@ -28,14 +28,14 @@ class OfflineTest {
     when(client.acquire(LockRequest.of("a").maxWait(Duration.ofSeconds(1))))
         .thenReturn(lock)
         .thenThrow(new LockBusyException("busy"));
-    when(client.<RuntimeException>once("job", Schedule.cron("@daily"), null))
+    when(client.<RuntimeException>once("job", JobSchedule.cron("@daily"), null))
         .thenReturn(new JobResult(true, ""));
 
     var equal = LockRequest.of("a").maxWait(Duration.ofMillis(1_000));
     assertEquals(7, client.acquire(equal).token());
     assertThrows(LockBusyException.class, () -> client.acquire(equal));
     assertNull(client.acquire(equal.mode(Mode.SHARED)));
-    assertTrue(client.<RuntimeException>once("job", Schedule.cron("@daily"), null).ran());
+    assertTrue(client.<RuntimeException>once("job", JobSchedule.cron("@daily"), null).ran());
   }
 
   @Test

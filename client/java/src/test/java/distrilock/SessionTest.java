@@ -60,7 +60,7 @@ class SessionTest {
 
   @Test
   void aJobRequestsItsLockDuringAStoreOutage() throws Exception {
-    var daily = Schedule.cron("@daily");
+    var daily = JobSchedule.cron("@daily");
     var result = inThread(() -> client.once(LockRequest.of("b"), daily, run -> {}));
     peer.refuse(peer.expect("jobPeriod"), "STORE_UNAVAILABLE");
     peer.grant(peer.expect("acquire"));

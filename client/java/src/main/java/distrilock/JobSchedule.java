@@ -10,52 +10,52 @@ import java.util.function.LongSupplier;
  * When a job is due, as an immutable value. See {@link LockClient#once} and {@code
  * docs/reference/jobs.md}.
  */
-public final class Schedule {
-  /** The fields of {@code startJob}, and {@code hideError}. */
+public final class JobSchedule {
+  /** The fields of {@code startJob}, and {@code noCapture}. */
   private final Map<String, Object> options;
 
-  private Schedule(Map<String, Object> options) {
+  private JobSchedule(Map<String, Object> options) {
     this.options = options;
   }
 
   /** Takes a cron expression such as {@code 0 3 * * *}, or several separated by semicolons. */
-  public static Schedule cron(String expression) {
-    return new Schedule(Map.of("schedule", expression));
+  public static JobSchedule cron(String expression) {
+    return new JobSchedule(Map.of("schedule", expression));
   }
 
   /** Takes a fixed period, from 100 ms to below 28 days. */
-  public static Schedule every(Duration period) {
-    return new Schedule(Map.of("every", Moment.toMs("period", period)));
+  public static JobSchedule every(Duration period) {
+    return new JobSchedule(Map.of("every", Moment.toMs("period", period)));
   }
 
   /** Sets an IANA time zone. Default: {@code CRON_TZ}, or else the JVM's zone. */
-  public Schedule zone(ZoneId zone) {
+  public JobSchedule zone(ZoneId zone) {
     return with("tz", nameOf(zone));
   }
 
   /** Limits the runs per period. Default: 3. */
-  public Schedule attempts(int attempts) {
+  public JobSchedule attempts(int attempts) {
     return with("attempts", attempts);
   }
 
   /** Defers a new job to the next period, unless the call is on time. */
-  public Schedule startNext() {
+  public JobSchedule startNext() {
     return with("startNext", true);
   }
 
   /** Runs the job even if it is not due. */
-  public Schedule force() {
+  public JobSchedule force() {
     return with("force", true);
   }
 
   /** Keeps the text of a failed run's exception from the server, which shows it to operators. */
-  public Schedule hideError() {
-    return with("hideError", true);
+  public JobSchedule noCapture() {
+    return with("noCapture", true);
   }
 
   @Override
   public boolean equals(Object other) {
-    return other instanceof Schedule schedule && options.equals(schedule.options);
+    return other instanceof JobSchedule schedule && options.equals(schedule.options);
   }
 
   @Override
@@ -65,7 +65,7 @@ public final class Schedule {
 
   @Override
   public String toString() {
-    return "Schedule" + options;
+    return "JobSchedule" + options;
   }
 
   boolean has(String option) {
@@ -86,14 +86,14 @@ public final class Schedule {
   Map<String, Object> toStartFields(Moment invoked) {
     var fields = toPeriodFields(invoked);
     fields.putAll(options);
-    fields.remove("hideError");
+    fields.remove("noCapture");
     return fields;
   }
 
-  private Schedule with(String option, Object value) {
+  private JobSchedule with(String option, Object value) {
     var changed = new HashMap<>(options);
     changed.put(option, value);
-    return new Schedule(changed);
+    return new JobSchedule(changed);
   }
 
   /** Java calls {@code ZoneOffset.UTC} "Z", which is not an IANA name. */

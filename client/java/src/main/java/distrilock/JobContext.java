@@ -11,4 +11,4 @@ import java.util.Optional;
  * @param attempt counts the runs in this period, from 1
  * @param lastSuccess the {@code due} of the last successful run
  */
-public record JobRun(HeldLock lock, Instant due, int attempt, Optional<Instant> lastSuccess) {}
+public record JobContext(HeldLock lock, Instant due, int attempt, Optional<Instant> lastSuccess) {}

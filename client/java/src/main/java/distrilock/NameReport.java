@@ -8,7 +8,7 @@ import java.util.Optional;
  *
  * @param external the mode in which another program holds the name's lock file
  */
-public record LockReport(
+public record NameReport(
     List<Party> held,
     List<Party> waiting,
     int heldCount,
