@@ -47,7 +47,8 @@ export async function send(
     if (response && "error" in response) throw new ClaimsError(response.error);
     if (response) return response;
     if (!isStarting) {
-      if (++starts > STARTS_MAX) break;
+      if (starts === STARTS_MAX) break;
+      starts++;
       isStarting = true;
       await start(repository, await launcher(), (code) => {
         isStarting = false;

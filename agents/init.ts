@@ -67,28 +67,15 @@ export async function configure(
   const preCommit = await preCommitPath(worktree, repository);
   if (removesAll || args.has("pre-commit")) edits.push([preCommit, (text) => editPreCommit(text, argv)]);
   const settings = stateFile(repository, "settings.json");
-  const name = args.text("server") === undefined ? undefined : await repositoryName(worktree);
-  const defaults = name === undefined ? {} : { repository: name };
-  edits.push([settings, (text) => {
-    const update = (saved: object) => Object.assign(saved, { ...defaults, ...saved, ...settingsOf(args) });
-    const changed = removesAll ? "" : editJson(text, update);
-    parseSettings(changed);
-    return changed;
-  }]);
+  edits.push([settings, await settingsEdit(worktree, args, { removesAll })]);
   // Compute all changes first, so that one invalid file leaves all files untouched.
   const changes = edits.map(([path, edit]) => plan(resolve(worktree, path), edit))
     .filter(({ before, after }) => before !== after);
   for (const { path, before, after } of changes) {
     await printData(`${verbOf(before, after)} ${relative(worktree, path)}\n${difference(before, after)}`);
     if (args.has("dry-run")) continue;
-    if (after === "") {
-      rmSync(path);
-      if (readdirSync(dirname(path)).length === 0) rmdirSync(dirname(path));
-      continue;
-    }
-    mkdirSync(dirname(path), { recursive: true, mode: path === settings ? 0o700 : 0o777 });
-    replaceFile(path, after);
-    if (path === preCommit && argv && !IS_WINDOWS) chmodSync(path, statSync(path).mode | 0o100);
+    if (after === "") removeFile(path);
+    else writeFile(path, after, { isPrivate: path === settings, isExecutable: path === preCommit && !!argv });
   }
   if (changes.length === 0) await printData("Nothing to change.\n");
   else if (args.has("dry-run")) await printData("Dry run: no files were changed.\n");
@@ -96,6 +83,38 @@ export async function configure(
   if (argv && argv[0] !== "distrilock") {
     printMessage("The settings contain absolute paths, because distrilock is not on the PATH.");
   }
+}
+
+/** Returns the edit that stores the options for the hooks, or removes them. */
+async function settingsEdit(
+  worktree: string,
+  args: ParsedArgs,
+  { removesAll }: { readonly removesAll: boolean },
+): Promise<Edit[1]> {
+  const name = args.text("server") === undefined ? undefined : await repositoryName(worktree);
+  const defaults = name === undefined ? {} : { repository: name };
+  return (text) => {
+    const update = (saved: object) => Object.assign(saved, { ...defaults, ...saved, ...settingsOf(args) });
+    const changed = removesAll ? "" : editJson(text, update);
+    parseSettings(changed);
+    return changed;
+  };
+}
+
+/** Also removes the file's directory if that is left empty. */
+function removeFile(path: string): void {
+  rmSync(path);
+  if (readdirSync(dirname(path)).length === 0) rmdirSync(dirname(path));
+}
+
+function writeFile(
+  path: string,
+  text: string,
+  { isPrivate, isExecutable }: { readonly isPrivate: boolean; readonly isExecutable: boolean },
+): void {
+  mkdirSync(dirname(path), { recursive: true, mode: isPrivate ? 0o700 : 0o777 });
+  replaceFile(path, text);
+  if (isExecutable && !IS_WINDOWS) chmodSync(path, statSync(path).mode | 0o100);
 }
 
 function verbOf(before: string, after: string): string {

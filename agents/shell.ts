@@ -58,7 +58,8 @@ class CommandCollector {
   visit(node: SyntaxNode, variables: Variables): void {
     if (node.type === "For") {
       for (const value of node.wordlist?.flatMap((word) => expand(word, variables)) ?? [UNKNOWN]) {
-        if (++this.#iterations > ITERATIONS_MAX) break;
+        if (this.#iterations === ITERATIONS_MAX) break;
+        this.#iterations++;
         variables.set(node.name.value, value);
         this.visit(node.body, variables);
       }

@@ -381,25 +381,16 @@ export async function acquireWith<T>(
         return await request(lockParamsOf({ ...plan, wait }));
       } catch (error) {
         if (!(error instanceof LockError)) throw error;
-        const blockingSessions = error.blockedBy.map(({ session }) => session);
-        // An earlier attempt that was granted late and kept for `--at-least` is not contention.
-        if (transientError && blockingSessions.includes(client.session)) throw transientError;
-        if (requestSession !== client.session && blockingSessions.includes(requestSession)) {
-          const message =
-            `${error.message} The blocker is this command's previous session, which closed during the request.`;
-          throw new LockError({ code: "SESSION_GONE", message });
-        }
+        throwIfBlockedByItself(error, transientError, { current: client.session, requested: requestSession });
         // Retry a grant that expired in transit only once, since `--ttl` may be shorter than the round trip.
-        const wasLate = error instanceof LockLostError && error.reason === "expired" &&
-          !(transientError instanceof LockLostError);
-        const isTransient = error.code === "STORE_UNAVAILABLE" ||
-          (waitMs === 0 && ["UNREACHABLE", "DRAINING"].includes(error.code));
+        const wasLate = hasExpired(error) && !(transientError instanceof LockLostError);
         const refusedMs = RUNTIME_CLOCK.now();
         // Time spent in the queue does not count towards the outage timeout.
         if (waitMs > 0 && (!transientError || refusedMs - nowMs > REFUSAL_MS_MAX)) outageStartMs = refusedMs;
         // `--no-wait` still waits for the store to recover, because the lock may be free.
         const untilMs = Math.min(outageStartMs + connectTimeoutMs, requestedMs + (waitMs || Infinity));
-        if (!wasLate && (!isTransient || refusedMs >= untilMs)) throw error;
+        const mayRetry = wasLate || (isTransient(error, waitMs) && refusedMs < untilMs);
+        if (!mayRetry) throw error;
         transientError = error;
       }
       await isSettledFirst(new Promise((resolve) => setTimeout(resolve, STORE_RETRY_MS)), signal);
@@ -408,6 +399,31 @@ export async function acquireWith<T>(
   } finally {
     clearTimeout(noticeTimer);
   }
+}
+
+/** Throws a better error than "busy" if the blocker is an earlier request of this command. */
+function throwIfBlockedByItself(
+  error: LockError,
+  earlierError: LockError | undefined,
+  sessions: { readonly current: string; readonly requested: string },
+): void {
+  const blockers = error.blockedBy.map(({ session }) => session);
+  // An earlier request that was granted late and kept for `--at-least` is not contention.
+  if (earlierError && blockers.includes(sessions.current)) throw earlierError;
+  if (sessions.requested !== sessions.current && blockers.includes(sessions.requested)) {
+    const message =
+      `${error.message} The blocker is this command's previous session, which closed during the request.`;
+    throw new LockError({ code: "SESSION_GONE", message });
+  }
+}
+
+function hasExpired(error: LockError): boolean {
+  return error instanceof LockLostError && error.reason === "expired";
+}
+
+/** The client itself retries at another server, unless the request does not wait. */
+function isTransient({ code }: LockError, waitMs: number): boolean {
+  return code === "STORE_UNAVAILABLE" || (waitMs === 0 && ["UNREACHABLE", "DRAINING"].includes(code));
 }
 
 /** Returns the plan's request. An option of the protocol that is missing here is a type error. */

@@ -391,6 +391,7 @@ func (l *Lock) describeExpiry() string {
 // loseLocked notifies the holder. The server may still consider the lock held, so a release follows once the
 // holder has had time to stop.
 func (l *Lock) loseLocked(kind lossKind, why string) {
+	// A revocation may have happened while the holder was still working, so it overrides a release.
 	matters := l.err == nil || (l.err == ErrReleased && kind == revoked)
 	if !matters {
 		return

@@ -401,6 +401,7 @@ func (s *session) pingLocked() {
 	}
 	s.sendLocked(&call{request: request{Op: "ping"}, onResponse: func(m *message, err error) {
 		s.pingPending = false
+		// After a pause, the pong may be handled before the timer. It must not revive an expired session.
 		s.checkDeadlineLocked()
 		if err == nil {
 			s.extendLocked(s.pingSent, m.ValidFor)
@@ -409,7 +410,8 @@ func (s *session) pingLocked() {
 	}})
 }
 
-// extendLocked applies the response to a hello or ping that was sent at sent.
+// extendLocked applies the response to a hello or ping that was sent at sent. The deadline counts from then
+// rather than from the response, which may have been delayed while the server's own count was running.
 func (s *session) extendLocked(sent time.Time, validFor millis) {
 	hello := &s.conn.hello
 	if grace := hello.Grace.duration(); grace > 0 {

@@ -405,33 +405,21 @@ export class Requester {
         return await send(session, fields, params);
       } catch (error) {
         if (!isRequestError(error, params)) throw error;
+        // The last request of a wait is sent with `wait: 0`, so the server reports its timeout as BUSY.
         if (leftMs === 0 && isWaiting && error.code === "BUSY") {
           throw new LockBusyError({ ...error, code: "TIMEOUT", message: error.message });
         }
-        const isInterrupted = ["NOT_HELD", "DRAINING", "SESSION_GONE"].includes(error.code);
-        if (params.supersede && isInterrupted && !(error instanceof LockLostError)) {
-          throw new ConnectionError(QUEUE_POSITION_LOST, { code: "UNREACHABLE", cause: error });
-        }
-        // Retry if an outage ([P-25]) ended the request before the caller saw a grant.
-        if (error.code === "NOT_HELD" && !(error instanceof LockLostError)) {
+        const step = this.#nextStep(error, session, { params, hasFailedOver, mayWait: leftMs !== 0 });
+        if (step === "resend") {
           if (!isWaiting || left() !== 0) continue;
           const message = `Lock not acquired within ${wait} ms: the request was interrupted.`;
           throw new ConnectionError(message, { code: "UNREACHABLE", cause: error });
         }
-        // The store outage that ended the previous session may be ongoing, so keep retrying. A restarting
-        // server refuses leases, although it keeps serving the session.
-        const isTemporary = error.code === "DRAINING"
-          ? !session.isDraining && this.#failover.current === session
-          : hasFailedOver && error.code === "STORE_UNAVAILABLE";
-        if (isTemporary && leftMs !== 0) {
+        if (step === "back off") {
           const pauseMs = Math.min(backoffMs(failures++, Math.random()), left() ?? Infinity);
           await keepingAlive(clock, pause(clock, pauseMs, signal));
           continue;
         }
-        // Retry in a new session if this session has ended or its server is draining.
-        const shouldFailOver = error.code === "DRAINING" ||
-          (isDisconnect(error) && session.end !== undefined);
-        if (!shouldFailOver || !this.#failover.hasLeft(session)) throw error;
         // Being this far past the deadline means that the process stalled, so allow one final attempt.
         if (!hasFailedOver && clock.now() > startMs + (wait ?? 0) + RESPONSE_MS) {
           connectUntilMs = clock.now() + RESPONSE_MS;
@@ -439,6 +427,36 @@ export class Requester {
         hasFailedOver = true;
       }
     }
+  }
+
+  /** Decides how to repeat an acquire that has failed in `session`. Throws if it must not be repeated. */
+  #nextStep(
+    error: LockError,
+    session: Session,
+    { params, hasFailedOver, mayWait }: {
+      params: InMs<AcquireOptions>;
+      hasFailedOver: boolean;
+      mayWait: boolean;
+    },
+  ): "resend" | "back off" | "fail over" {
+    const { code } = error;
+    const wasGranted = error instanceof LockLostError;
+    const isInterrupted = ["NOT_HELD", "DRAINING", "SESSION_GONE"].includes(code) && !wasGranted;
+    // Sent again, the request would count as the newest, and supersede one that really is newer.
+    if (isInterrupted && params.supersede) {
+      throw new ConnectionError(QUEUE_POSITION_LOST, { code: "UNREACHABLE", cause: error });
+    }
+    // An outage ([P-25]) has ended the request before the caller saw a grant.
+    if (isInterrupted && code === "NOT_HELD") return "resend";
+    // The store outage that ended the previous session may be ongoing, so keep retrying. A restarting
+    // server refuses leases, although it keeps serving the session.
+    const isTemporary = code === "DRAINING"
+      ? !session.isDraining && this.#failover.current === session
+      : hasFailedOver && code === "STORE_UNAVAILABLE";
+    if (isTemporary && mayWait) return "back off";
+    const isSessionOver = code === "DRAINING" || (isDisconnect(error) && session.end !== undefined);
+    if (isSessionOver && this.#failover.hasLeft(session)) return "fail over";
+    throw error;
   }
 
   /** Converts the caller's options to request fields, and applies the requester's defaults. */

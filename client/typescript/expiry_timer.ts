@@ -157,16 +157,25 @@ export class ExpiryTimer {
     if (lifeMs !== undefined && isCurrent) {
       this.#resetTtl(Math.max(sentMs, pendingTtl?.sinceMs ?? sentMs), lifeMs);
     }
-    const hold = this.#maxHold;
-    // The server measured `leftMs` between `sentMs` and now. Clamp the known deadline to the range this
-    // implies.
-    if (leftMs < Infinity) this.#holdEndMsMin = Math.max(this.#holdEndMsMin, sentMs + leftMs);
-    // The server counts `maxHold` from the grant, and the grant response may have been delayed.
-    if (hold !== undefined && leftMs < (lifeMs ?? Infinity)) {
-      this.#holdEndMsMin = Math.min(this.#holdEndMsMin, this.#options.clock.now() + leftMs);
-      hold.sinceMs = this.#holdEndMsMin - hold.lifeMs;
-    }
+    this.#correctMaxHold(sentMs, leftMs, lifeMs ?? Infinity);
     this.#arm();
+  }
+
+  /**
+   * Corrects the end of the maximum hold with a renewal's `leftMs`.
+   *
+   * The server counts `maxHold` from the grant, which happened at some time between the request and its
+   * response. If that response was delayed, counting from its arrival would keep the holder working after the
+   * server has passed the lock on. Counting from the request would waste all the time spent in the queue.
+   */
+  #correctMaxHold(sentMs: number, leftMs: number, ttlMs: number): void {
+    // The server measured `leftMs` after `sentMs`, so the hold lasts at least this long.
+    if (leftMs < Infinity) this.#holdEndMsMin = Math.max(this.#holdEndMsMin, sentMs + leftMs);
+    const hold = this.#maxHold;
+    // Only a remainder below the TTL is that of the maximum hold. It was measured before now.
+    if (hold === undefined || leftMs >= ttlMs) return;
+    this.#holdEndMsMin = Math.min(this.#holdEndMsMin, this.#options.clock.now() + leftMs);
+    hold.sinceMs = this.#holdEndMsMin - hold.lifeMs;
   }
 
   /** Records that a renewal failed. */
@@ -175,7 +184,8 @@ export class ExpiryTimer {
     if (pendingTtl !== undefined) this.#pendingTtls.delete(pendingTtl);
     const isUnsure = cause instanceof LockError && ["STORE_UNAVAILABLE", "CANCELLED"].includes(cause.code);
     const { sinceMs = Infinity, lifeMs = Infinity } = this.#ttl ?? {};
-    // The server may or may not have applied the new TTL, so assume the shorter of the two ([P-43]).
+    // The server may or may not have applied the new TTL, so assume the shorter of the two ([P-43]). The
+    // start is moved back if necessary, so that the lock never outlasts its old deadline either.
     if (isUnsure && pendingTtl !== undefined && pendingTtl.lifeMs < lifeMs) {
       this.#resetTtl(Math.min(pendingTtl.sinceMs, sinceMs + lifeMs - pendingTtl.lifeMs), pendingTtl.lifeMs);
     }

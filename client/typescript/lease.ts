@@ -318,7 +318,8 @@ export class LeaseCall {
       if (!(error instanceof LockError)) throw error;
       if (error.code === "STALE_TOKEN" && !(error instanceof LockLostError)) throw lost(error, {});
       if (error.code !== "NOT_HELD") throw withCallerStack(error);
-      if (++this.#lateGrants >= LATE_GRANTS_MAX) {
+      this.#lateGrants++;
+      if (this.#lateGrants >= LATE_GRANTS_MAX) {
         throw error instanceof LockLostError ? error : lost(error, {});
       }
       this.#idempotencyKey &&= randomKey();

@@ -715,7 +715,10 @@ class SessionLock implements ShareableLock {
     const { inUse, onWorkStopped } = this.#locks;
     const isInUse = this.#isInUse || this.#isShared;
     if (isInUse && this.#state.name === "held") inUse.set(this.id, this);
-    else if (!isInUse && inUse.delete(this.id)) onWorkStopped(this.id);
+    else if (!isInUse && inUse.has(this.id)) {
+      inUse.delete(this.id);
+      onWorkStopped(this.id);
+    }
   }
 
   release(): Promise<void> {

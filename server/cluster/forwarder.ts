@@ -209,8 +209,9 @@ export class Forwarder {
   }
 
   #tick(): void {
+    this.#silentTicks++;
     // Clients of the older protocols learn only from a disconnect that their locks may be lost.
-    if (++this.#silentTicks * STATUS_INTERVAL_MS >= this.#options.silenceMsMax) {
+    if (this.#silentTicks * STATUS_INTERVAL_MS >= this.#options.silenceMsMax) {
       this.#silentTicks = 0;
       this.#disconnect();
     }

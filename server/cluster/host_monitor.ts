@@ -177,7 +177,8 @@ export class HostMonitor implements Disposable {
       try {
         await client.members();
         path.onResponse(clock.now());
-        if (++responses > this.#clients.length / 2) majority.resolve(true);
+        responses++;
+        if (responses > this.#clients.length / 2) majority.resolve(true);
       } catch (error) {
         if (!(error instanceof KvFault)) throw error;
         if (isRefused(error)) path.onRefused();

@@ -321,7 +321,10 @@ export class ClusterNode {
   }
 
   #connectProxy(peer: string, events: TransportEvents): Transport | undefined {
-    if (!this.canServe || this.#options.election.announce?.(this.#id) === false) return undefined;
+    if (!this.canServe) return undefined;
+    // The active daemon frees the locks of a proxy whose daemon it does not see running.
+    const isAnnounced = this.#options.election.announce?.(this.#id) ?? true;
+    if (!isAnnounced) return undefined;
     return this.#activeService?.joinProxy(peer, events) ?? this.#forwarder?.connectProxy(peer, events);
   }
 
@@ -360,7 +363,8 @@ export class ClusterNode {
     // No more output is confirmed after the handover, but a standby's clients must not wait for a slow
     // reader.
     if (this.#isAlone) await finished;
-    if (term && await within(term.release(), STOP_TIMEOUT_MS) === undefined) {
+    const end = term && await within(term.release(), STOP_TIMEOUT_MS);
+    if (term && end === undefined) {
       this.#context.log.warn("daemon.stop_incomplete", { waitedMs: STOP_TIMEOUT_MS });
       term.close();
     }
@@ -403,6 +407,7 @@ export class ClusterNode {
       follow: (active) => {
         this.#polledMs = clock.now();
         const mismatch = this.#pollFailure = active && linkMismatch(active);
+        // The store may still name this daemon's own last term, which nobody serves any more.
         this.#follow(mismatch || active?.key === this.#lastKey ? undefined : active);
         if (!mismatch) return this.#activeState;
         this.#log.warn("cluster.version_mismatch", { finding: mismatch });

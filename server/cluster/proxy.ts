@@ -95,7 +95,8 @@ export class Proxies {
   }
 
   remove(proxy: Proxy): void {
-    if (!this.#proxies.delete(proxy) || !this.isEmpty) return;
+    const wasListed = this.#proxies.delete(proxy);
+    if (!wasListed || !this.isEmpty) return;
     clearInterval(this.#timer);
     this.#timer = undefined;
     this.options.onEmpty();

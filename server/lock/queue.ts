@@ -118,7 +118,8 @@ export class WaitQueue<E extends Queueable<E>> {
   remove(entry: E): void {
     this.#listOf(entry).remove(entry);
     if (dependsOnOthers(entry)) this.multiNameCount--;
-    if (--this.#counts[entry.mode] === 0) this.modes &= ~MODE_BIT[entry.mode];
+    this.#counts[entry.mode]--;
+    if (this.#counts[entry.mode] === 0) this.modes &= ~MODE_BIT[entry.mode];
     this.#countSize(entry, -1);
     this.size--;
     this.blockerRemoved(entry.mode);

@@ -548,7 +548,8 @@ export class Resource {
   /** Removes a conversion that has ended. */
   removeConversion(conversion: Conversion): void {
     const converting = this.#converting;
-    assert(converting && converting.all.delete(conversion), "a conversion is removed once");
+    assert(converting && converting.all.has(conversion), "a conversion is removed once");
+    converting.all.delete(conversion);
     const sameMode = converting.byMode[conversion.mode];
     sameMode.delete(conversion);
     this.queue?.blockerRemoved(conversion.mode);
@@ -568,7 +569,8 @@ export class Resource {
   #uncount(entry: QueueEntry): void {
     this.#heldByMode?.[entry.mode].delete(entry);
     this.queue?.blockerRemoved(entry.mode);
-    if (!this.#counts || --this.#counts[entry.mode] === 0) this.heldModes &= ~MODE_BIT[entry.mode];
+    if (this.#counts) this.#counts[entry.mode]--;
+    if (!this.#counts || this.#counts[entry.mode] === 0) this.heldModes &= ~MODE_BIT[entry.mode];
   }
 }
 
@@ -593,7 +595,9 @@ export class Resources extends ChurnMap<string, Resource> {
 
   /** Removes a resource that has neither holders nor waiters. Returns whether it was removed. */
   removeIfEmpty({ empty, name, slot }: Resource): boolean {
-    if (!empty || !this.delete(name)) return false;
+    if (!empty) return false;
+    const wasListed = this.delete(name);
+    if (!wasListed) return false;
     if (slot === 0) return true;
     const slots = this.#slots.get(withoutSlot(name))!;
     slots[slot] = undefined;

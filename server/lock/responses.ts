@@ -127,7 +127,8 @@ export class Responder {
       if (named.has(blocker.request)) continue;
       named.add(blocker.request);
       isHeld ||= blocker.request.state === "held";
-      if (blockedBy.push(partyOf(blocker, this.#epochMs())) === BLOCKED_BY_MAX) break;
+      blockedBy.push(partyOf(blocker, this.#epochMs()));
+      if (blockedBy.length === BLOCKED_BY_MAX) break;
     }
     const session = requestOf(waiter).session.id;
     const outage = this.#admitter.outage ?? this.#admitter.pauseText;
@@ -246,8 +247,7 @@ export function partyOf(
   epochMs: number,
 ): Party {
   const { request, resource } = entry;
-  const { session, id, kind, client, creator, conversion } = request;
-  const { owner, reason, labels, take, priority, user, usedAfterMs = 0 } = request.command;
+  const { session, id, conversion } = request;
   const path = pathAt(request.command, resource.name);
   // For a path lock, report the mode and token of the path itself, not those of an ancestor.
   const { mode, token } = path === undefined
@@ -255,29 +255,44 @@ export function partyOf(
     : request.entries.find((other) => other.resource.name === path) ?? entry;
   const expires = wallTime(request.endsMs, epochMs);
   const isAtMaxHold = expires !== undefined && request.endsMs === maxHoldEndMs(request);
-  const keptUntil = token > 0 ? keptUntilOf(request, epochMs) : undefined;
-  const isHeldLease = token > 0 && session.isConnectionless;
   return {
     session: session.publicId,
     request: id,
     mode,
     since: Math.round(epochMs + request.sinceMs),
-    ...(token > 0 ? { token } : {}),
+    ...(token > 0 ? holderFields(request, resource.name, token, epochMs) : waiterFields(request)),
+    ...metadataFields(request),
+    ...(expires === undefined ? {} : { expires }),
+    ...(isAtMaxHold ? { atMaxHold: true } : {}),
+    ...(conversion ? { convertingTo: conversion.mode } : {}),
+    ...(path === undefined ? {} : { path }),
+  };
+}
+
+function holderFields(lock: LockRequest, name: string, token: number, epochMs: number): Partial<Party> {
+  const { session, sinceMs, command: { slots, usedAfterMs = 0 } } = lock;
+  const keptUntil = keptUntilOf(lock, epochMs);
+  return {
+    token,
+    ...(session.isConnectionless ? { usedAt: Math.round(epochMs + sinceMs + usedAfterMs) } : {}),
+    ...(keptUntil === undefined ? {} : { keptUntil }),
+    ...(slots === undefined ? {} : { slot: slotOf(name) }),
+  };
+}
+
+function waiterFields({ command: { take, priority } }: LockRequest): Partial<Party> {
+  return { ...(take === undefined ? {} : { take }), ...(priority ? { priority } : {}) };
+}
+
+function metadataFields({ kind, client, creator, command }: LockRequest): Partial<Party> {
+  const { owner, reason, labels, user } = command;
+  return {
     ...(kind ? { kind } : {}),
     ...(client ? { client } : {}),
-    ...(isHeldLease ? { usedAt: Math.round(epochMs + request.sinceMs + usedAfterMs) } : {}),
     ...(user && creator ? { creator } : {}),
     ...(owner === undefined ? {} : { owner }),
     ...(reason === undefined ? {} : { reason }),
     ...(labels ? { labels } : {}),
-    ...(expires === undefined ? {} : { expires }),
-    ...(isAtMaxHold ? { atMaxHold: true } : {}),
-    ...(keptUntil === undefined ? {} : { keptUntil }),
-    ...(conversion ? { convertingTo: conversion.mode } : {}),
-    ...(path === undefined ? {} : { path }),
-    ...(token > 0 && request.command.slots !== undefined ? { slot: slotOf(resource.name) } : {}),
-    ...(token === 0 && take !== undefined ? { take } : {}),
-    ...(token === 0 && priority ? { priority } : {}),
   };
 }
 
@@ -384,7 +399,8 @@ export function pathHolders(
       seen.add(request);
       const entry = request.entries.find(({ resource }) => isRelated(resource.name, name));
       if (entry?.mode === "NL") inNl.push(entry);
-      else if (entry && found.push(entry) === limit) return parties();
+      else if (entry) found.push(entry);
+      if (found.length === limit) return parties();
     }
   }
   return parties();
@@ -634,7 +650,10 @@ function* heldEntries(found: readonly Resource[]): Generator<QueueEntry> {
 
 function refs(entries: Iterable<QueueEntry>): PartyRef[] {
   const found = new Set<LockRequest>();
-  for (const { request } of entries) if (found.add(request).size === BLOCKED_BY_MAX) break;
+  for (const { request } of entries) {
+    found.add(request);
+    if (found.size === BLOCKED_BY_MAX) break;
+  }
   return [...found].map(({ session, id }) => ({ session: session.publicId, request: id }));
 }
 

@@ -80,7 +80,7 @@ import {
   freeSlots,
   refuseSlots,
 } from "./slots.ts";
-import { findCycle, passesWaiters } from "./wait_graph.ts";
+import { type Cycle, findCycle, passesWaiters } from "./wait_graph.ts";
 import { YieldNotices } from "./yield_notices.ts";
 
 /** Options of a lock table. */
@@ -272,6 +272,7 @@ export class LockTable {
     this.#journal?.endSession(id);
     const requests = [...session.requests.values()];
     const touched = resourcesOfAll(requests);
+    // All requests end before any name is re-evaluated, or the session's own waiter could be granted.
     for (const request of requests) {
       const isKept = request.state === "held" && minimumHoldEndMs(request) > now;
       if (request.state !== "held") this.#responder.abandoned(request, "session");
@@ -298,7 +299,8 @@ export class LockTable {
     });
     session.highestId = Math.max(session.highestId, request.id);
     const isWait = request.entry.token === 0;
-    // The journal's time may lag behind its records.
+    // The journal's time may lag behind its records, which would give the request more than its whole TTL
+    // or wait.
     const endsMs = Math.min(saved.endsMs, now + (isWait ? command.waitMs : ttlMs));
     if (isWait) {
       request.dueMs = endsMs;
@@ -333,6 +335,8 @@ export class LockTable {
       const message = "Cannot lock: the session has ended. Open a new session.";
       return this.refuse(command, { code: "SESSION_GONE", message });
     }
+    // A client resends its requests after a reconnect. Treating one as new would grant the lock a second
+    // time, even after the client has released or cancelled it, and then nobody would release it.
     if (id <= session.highestId || session.conversions.has(id)) return this.#handleRetry(session, command);
     session.highestId = id;
     const isPlain = names.length === 1 && command.take === undefined && command.slots === undefined;
@@ -408,12 +412,11 @@ export class LockTable {
     const held = this.#held(command, "release");
     if (!held) return;
     const { session, request, lock } = command;
+    // A client gives a lock up shortly before the server would expire it, and then releases it. The history
+    // would show that loss as an ordinary release.
     if (command.hasExpired && !held.command.reportedAs) {
-      const reportedAs = endingOfLoss(
-        held,
-        held.endsMs < Infinity && held.endsMs === maxHoldEndMs(held) ? "max-hold" : "expired",
-      );
-      this.annotate(held, { reportedAs });
+      const isAtMaxHold = held.endsMs < Infinity && held.endsMs === maxHoldEndMs(held);
+      this.annotate(held, { reportedAs: endingOfLoss(held, isAtMaxHold ? "max-hold" : "expired") });
     }
     this.#end(held, RELEASED);
     this.#emit({ type: "released", session, request, lock });
@@ -431,6 +434,7 @@ export class LockTable {
     const held = this.#held(command, "convert");
     if (!held) return;
     const { entry, conversion } = held;
+    // A request that was resent after a reconnect gets the response of the original, which is still waiting.
     if (conversion?.id === id && conversion.mode === mode) return;
     const { requests, conversions } = held.session;
     const isUsed = requests.has(id) || conversions.has(id);
@@ -516,7 +520,10 @@ export class LockTable {
     return undefined;
   }
 
-  /** Applies a renewal's TTL and minimum hold. */
+  /**
+   * Applies a renewal's TTL and minimum hold. A renewal that `extendsOnly` may be an old request that has
+   * arrived late, so it must not shorten a time that a later response has promised.
+   */
   #changeLifetime(held: LockRequest, renewal: Renew, now: number): void {
     const { ttlMs, command } = held;
     const { atLeastMs, limitMs = Infinity, extendsOnly = false } = renewal;
@@ -816,12 +823,15 @@ export class LockTable {
     const chosen: QueueEntry[] = [];
     let fault: Fault | undefined;
     for (const [index, entry] of free.entries()) {
-      if (fault || chosen.length + free.length - index < requiredCount) break;
+      const canSucceed = chosen.length + free.length - index >= requiredCount;
+      if (fault || !canSucceed) break;
       const outcome = this.#reserveEntry(entry);
-      if (typeof outcome === "object") fault = outcome;
-      if (outcome !== "granted" || chosen.push(entry) < requiredCount) continue;
-      request.entries = chosen;
-      return "granted";
+      if (outcome === "granted") chosen.push(entry);
+      else if (outcome !== "external") fault = outcome;
+      if (chosen.length === requiredCount) {
+        request.entries = chosen;
+        return "granted";
+      }
     }
     for (const entry of chosen) this.#unreserve(entry);
     return fault ?? "external";
@@ -841,12 +851,16 @@ export class LockTable {
     for (const name of free) {
       const entry = new QueueEntry(request, this.#resource(name, session.account), command.mode);
       outcome = this.#reserveEntry(entry);
-      if (outcome === "granted" && chosen.push(entry) === requiredCount) {
+      if (outcome === "granted") chosen.push(entry);
+      else this.#unreserve(entry);
+      if (chosen.length === requiredCount) {
         request.entries = chosen;
-        return outcome;
+        return "granted";
       }
-      if (outcome !== "granted") this.#unreserve(entry);
-      if (typeof outcome === "object" || (outcome === "external" && this.#admitter.isPending(name))) break;
+      // On NFS, the slot may turn out to be free. Taking a higher one now would not give the lowest free
+      // slot.
+      const isUndecided = outcome === "external" && this.#admitter.isPending(name);
+      if (typeof outcome === "object" || isUndecided) break;
     }
     for (const entry of chosen) this.#unreserve(entry);
     return typeof outcome === "object" ? outcome : "external";
@@ -1050,8 +1064,9 @@ export class LockTable {
       touched.delete(each);
       if (each.conversions.size > 0) this.#promoteConversions(each, now);
       if (each.queue?.size && !canSkipSearch(each)) this.#promoteWaiters(each, touched, now);
-      // The next waiter may be content with other slots.
-      if (each.queue?.slotsMax && this.#promoteSlotWaiter(each, now)) touched.add(each);
+      const hasSlotWaiterLeft = each.queue?.slotsMax ? this.#promoteSlotWaiter(each, now) : false;
+      // The next waiter may be content with other slots, so the name is evaluated again.
+      if (hasSlotWaiterLeft) touched.add(each);
       else this.#settle(each);
     }
   }
@@ -1083,6 +1098,9 @@ export class LockTable {
       for (const entry of entries) entry.resource.queue?.remove(entry);
       const outcome = this.#reserve(request);
       if (outcome === "external") {
+        // The request keeps its place. It is skipped for the rest of this search, which would never end
+        // otherwise. With several names, the refusal may concern another name, and says nothing about this
+        // mode.
         for (const entry of entries) entry.resource.enqueue(entry);
         refused.add(request);
         if (entries.length === 1) refusedModes |= MODE_BIT[head.mode];
@@ -1141,7 +1159,8 @@ export class LockTable {
     resource.addConversion(conversion);
     // Even an unblocked conversion jumps ahead of the queue, which can create a cycle through another request
     // of the same owner.
-    if (this.#refuseIfDeadlocked(conversion)) return;
+    const cycle = findCycle(conversion);
+    if (cycle) return this.#refuseDeadlocked(conversion, cycle);
     const admission = isFree ? this.#admit(conversion) : "external";
     const isPending = isFree && admission === "external" && this.#isPending(conversion);
     if (admission === "external" && isTry && !isPending) {
@@ -1180,22 +1199,21 @@ export class LockTable {
 
   /** Grants the conversions that are no longer blocked. */
   #promoteConversions(resource: Resource, now: number): void {
+    // The modes that an external program blocks. Without them, the loop would retry one conversion forever.
     let refusedModes = 0;
-    for (let conversion; (conversion = resource.nextConversion(refusedModes));) {
+    for (;;) {
+      const conversion = resource.nextConversion(refusedModes);
+      if (!conversion) return;
       const admission = this.#admit(conversion);
       if (admission === "external") refusedModes |= MODE_BIT[conversion.mode];
       else this.#decideConversion(conversion, admission, now);
     }
   }
 
-  /** Refuses the conversion and returns true if it would deadlock. */
-  #refuseIfDeadlocked(conversion: Conversion): boolean {
-    const cycle = findCycle(conversion);
-    if (!cycle) return false;
+  #refuseDeadlocked(conversion: Conversion, cycle: Cycle): void {
     const ending = this.#responder.deadlocked(conversion, cycle);
     this.#observeBlocked(conversion);
     this.#abortConversion(conversion, ending);
-    return true;
   }
 
   /** Removes an unsuccessful conversion and notifies watches. The lock stays held. */
@@ -1261,7 +1279,8 @@ function hasEnough(request: LockRequest, isFree: (entry: QueueEntry) => boolean)
 
 function endingOfLoss(lock: LockRequest, reason: LossReason, cause?: Omit<Ending, "outcome">): Ending {
   if (reason === "store" || reason === "session") return REVOKED;
-  // A lock that could not have ended any earlier is meant to expire. A client may have renewed a slow grant.
+  // A lock whose minimum hold lasts until its expiry is meant to expire, so that is not reported as a loss.
+  // The two times can differ slightly, because a client renews a grant that was slow to arrive.
   const isPlanned = reason !== "broken" && lock.kind !== "job" &&
     lock.endsMs - minimumHoldEndMs(lock) < 1_000;
   return isPlanned ? { outcome: "elapsed" } : { outcome: reason, ...cause };

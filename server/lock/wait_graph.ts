@@ -42,18 +42,24 @@ type Actor = LockRequest | string;
 
 /**
  * Returns the cycle that queuing `newcomer` would create, starting at one of its actor's waits, or undefined.
- * A conversion must already be listed on its resource, because other waiters queue behind it. An ownerless
- * acquire holds nothing, so it never deadlocks. A conversion holds its lock, so it can deadlock even without
- * an owner.
+ * A conversion must already be listed on its resource, because other waiters queue behind it.
+ *
+ * The graph had no cycle before, so a new cycle must use an edge that the newcomer adds. A request at the
+ * back of its queues adds only edges from its own actor to its blockers. The search can then start at the
+ * newcomer alone, and is needed only if somebody already waits for that actor.
+ *
+ * A conversion, or a request whose priority passes other waiters, also makes those waiters wait for its
+ * actor. Suppose A waits for x, which B holds, and B waits for y. If A now passes B in the queue of y, the
+ * two wait for each other, although A's new request is not blocked by B. In that case the search starts at
+ * every wait of the actor.
  */
 export function findCycle(newcomer: Waiter): Cycle | undefined {
   if (isAnyOf(newcomer)) return undefined;
-  const passing = !(newcomer instanceof Conversion) && passesWaiters(newcomer) ? newcomer : undefined;
+  const isConversion = newcomer instanceof Conversion;
+  const passing = !isConversion && passesWaiters(newcomer) ? newcomer : undefined;
   if (!passing && !canBeWaitedFor(newcomer)) return undefined;
-  // Usually nobody waits behind a new request. If it passes others, any wait of its actor may lead back.
-  const others = passing || newcomer instanceof Conversion ? waitsOf(requestOf(newcomer)) : [];
-  const waits = new Set([newcomer, ...others]);
-  const frontier = [...waits].filter((each) => !isAnyOf(each));
+  const otherWaits = passing || isConversion ? waitsOf(requestOf(newcomer)) : [];
+  const frontier = [...new Set([newcomer, ...otherWaits])].filter((each) => !isAnyOf(each));
   return searchFrom(frontier, actorOf(requestOf(newcomer)), passing);
 }
 
@@ -95,14 +101,18 @@ function searchFrom(
       for (const next of waitsOf(blocker.request)) {
         if (isAnyOf(next)) continue;
         steps.set(next, { from: waiter, blocker });
-        if (frontier.push(next) > SEARCH_STEPS_MAX) return "too long";
+        frontier.push(next);
+        if (frontier.length > SEARCH_STEPS_MAX) return "too long";
       }
     }
   }
   return undefined;
 }
 
-/** Whether this is an any-of or semaphore request. A cycle through one name need not be a deadlock. */
+/**
+ * Whether this is an any-of or semaphore request. Another name or slot may still become free for it, so a
+ * cycle through it need not be a deadlock, and reporting one would refuse a request that could succeed.
+ */
 function isAnyOf(waiter: Waiter): boolean {
   if (waiter instanceof Conversion) return false;
   return waiter.requiredCount < waiter.entries.length || (waiter.command.slots ?? 1) > 1;
@@ -111,7 +121,7 @@ function isAnyOf(waiter: Waiter): boolean {
 /**
  * Whether anyone could be waiting for the newcomer's actor. That requires the actor to have a lock or wait
  * either on a name that the newcomer requests, or on a name with conflicting waiters. Both are rare, so most
- * waits skip the search.
+ * waits skip the search. An ownerless acquire is an actor that holds nothing, so nobody waits for it.
  */
 function canBeWaitedFor(newcomer: Waiter): boolean {
   const { session, command: { owner } } = requestOf(newcomer);
@@ -224,7 +234,11 @@ interface Walk<T> {
   /** The conflicting conversions or waiters that were not visited yet. */
   readonly rest: Iterator<T>;
   next: T | undefined;
-  /** The first visited conversion's own lock, which was skipped then but may block later conversions. */
+  /**
+   * The holders are listed only for the first conversion that the walk visits, and without that conversion's
+   * own lock, which does not block it. That lock does block the next conversion, so it is kept here until
+   * then. Otherwise two readers that both convert to EX would wait for each other undetected.
+   */
   skippedHolder: QueueEntry | undefined;
 }
 

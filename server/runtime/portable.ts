@@ -38,13 +38,19 @@ export function getOrCreate<K, V extends object>(
 export function take<T>(items: Iterable<T>, count: number): T[] {
   const taken: T[] = [];
   if (count === 0) return taken;
-  for (const item of items) if (taken.push(item) >= count) break;
+  for (const item of items) {
+    taken.push(item);
+    if (taken.length >= count) break;
+  }
   return taken;
 }
 
 /** Like `Iterator.prototype.drop`. */
 export function* drop<T>(items: Iterable<T>, count: number): Generator<T> {
-  for (const item of items) if (count-- <= 0) yield item;
+  for (const item of items) {
+    if (count > 0) count--;
+    else yield item;
+  }
 }
 
 /** Like `Iterator.prototype.find`. */

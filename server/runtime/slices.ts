@@ -16,7 +16,8 @@ export async function forEachInSlices<T>(
 ): Promise<void> {
   let count = 0;
   for (const item of items) {
-    if (++count % perSlice === 0) await pause();
+    count++;
+    if (count % perSlice === 0) await pause();
     visit(item);
   }
 }

@@ -96,7 +96,9 @@ export class IdempotencyKeys<T extends { readonly id: string }> {
 
   /** Removes a key whose request was never granted. */
   forget(key: string): void {
-    if (this.#active.delete(key)) this.#saved.delete(key);
+    if (!this.#active.has(key)) return;
+    this.#active.delete(key);
+    this.#saved.delete(key);
   }
 
   /** Marks a key as ended. */

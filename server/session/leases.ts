@@ -213,12 +213,15 @@ export class Leases {
     await this.#awaitGrant(lease, requester, (original ?? joined) && command.wait);
     if (lease.state === "ended") throw lease.refusal ?? lease.session.closeError ?? notHeld(lease.id);
     const { ttl, atLeast, attempt } = command;
+    // Once a worker has started an attempt, an acquire with the key alone must not get that worker's token.
     if (attempt === undefined) this.requireToken(lease, {});
-    const isFirst = lease.responses++ === 0;
+    const isFirst = lease.responses === 0;
+    lease.responses++;
     if (isFirst) lease.reportedTo = idempotencyKey;
     if (attempt !== undefined) await this.#startAttempt(lease, { attempt, ...joined && { ttl, atLeast } });
     // Another call's lease may have a shorter TTL, or little of it left.
     else if (joined) await this.renew(lease, { ttl, atLeast });
+    // A late retry of this call must return the same lease, and not acquire a new one after it has ended.
     if (joined && idempotencyKey) {
       const saved = {
         fingerprint: fingerprintOf(sessionId, command),
@@ -249,6 +252,7 @@ export class Leases {
   ): Promise<void> {
     const current = this.attemptOf(lease);
     if (current !== undefined && attempt < current) throw superseded(current);
+    // A worker that has lost the response sends its number again. New tokens would revoke its own attempt.
     const isResend = attempt === current;
     const command = { op: "renew", lock: lease.request, ...times, extendsOnly: true } as const;
     await lease.session.execute("renewed", isResend ? command : { ...command, attempt }, () => {
@@ -270,7 +274,8 @@ export class Leases {
    */
   requireToken(lease: Lease, { token }: Precondition): void {
     const { entries, command: { attempt } } = lockOf(lease);
-    if (token === undefined ? !attempt : entries.some((entry) => entry.token === token)) return;
+    const isCurrent = token === undefined ? !attempt : entries.some((entry) => entry.token === token);
+    if (isCurrent) return;
     if (attempt) throw superseded(attempt.number);
     throw new Refusal({ code: "STALE_TOKEN", message: `The lease does not have token ${token}.` });
   }
@@ -278,7 +283,9 @@ export class Leases {
   /** Releases a lease whose grant will not reach the client, unless another response reports it. */
   withdraw({ id }: Lease): void {
     const lease = this.#byId(id);
-    if (lease && --lease.responses === 0 && !lease.isPromised) this.#abandon(lease);
+    if (!lease) return;
+    lease.responses--;
+    if (lease.responses === 0 && !lease.isPromised) this.#abandon(lease);
   }
 
   /** Returns the held lease that a key has on a name, or its only lease if there is no name. */
@@ -295,6 +302,7 @@ export class Leases {
         "or belongs to another subject.";
       throw new Refusal({ code: "NOT_HELD", message });
     }
+    // This caller is going to rely on the lease, so it must stay even if the acquire's client has gone.
     lease.isPromised = true;
     const { token: current } = lock.entries.find(({ resource }) => resource.name === name) ?? lock.entry;
     if (token !== undefined && token !== current) {
@@ -472,6 +480,7 @@ export class Leases {
       const message = "Nothing to cancel: this key neither holds nor awaits the lock.";
       throw new Refusal({ code: "NOT_HELD", message });
     }
+    // A cancel can arrive late. If it has a token, it refers to a grant, and must not end a later wait.
     if (lease.state !== "waiting" || selector.token !== undefined) {
       return await this.#releaseSelected(lease, selector);
     }
@@ -494,6 +503,7 @@ export class Leases {
       throw new Refusal({ code: "BAD_REQUEST", message });
     }
     const lease = record.joined === undefined ? record.active : this.#byId(record.joined);
+    // A lease that is being released may be another client's before this response arrives.
     if (lease?.releases === 0) return lease;
     const message = "The lock acquired with this idempotency key is no longer held. Use a new one.";
     throw new Refusal({ code: "NOT_HELD", message });
@@ -567,7 +577,9 @@ export class Leases {
   ): Promise<void> {
     const { promise: woken, resolve: wake } = deferred();
     const leave = () => {
-      const isLast = lease.waiters.delete(wake) && lease.waiters.size === 0;
+      const wasWaiting = lease.waiters.delete(wake);
+      const isLast = wasWaiting && lease.waiters.size === 0;
+      // If no client will ever hear of the grant, it would block the name for its whole TTL.
       if (isLast && lease.responses === 0 && !lease.isPromised) this.#abandon(lease);
       wake();
     };
@@ -672,6 +684,7 @@ export class Leases {
     // Each change of a lease takes a request id, so none of its versions exceeds the session's last id.
     this.#lastRequest = Math.max(this.#lastRequest, lease.session.lastRequest);
     const now = this.#options.sessions.clock.now();
+    // If a client has seen the grant, a late retry must not acquire the lock again. If none has, a retry may.
     if (idempotencyKey && (lease.responses > 0 || lease.isPromised)) {
       this.#idempotencyKeys.end(idempotencyKey, { account, now });
     } else if (idempotencyKey) this.#idempotencyKeys.forget(idempotencyKey);

@@ -205,6 +205,7 @@ export class Sessions {
     const { daemon: proxy, resumeId: lastResumeId, access, transport } = options;
     const id = options.session as SessionId;
     const session = this.#sessions.get(id);
+    // A hello from a link that has since been replaced must not take the session back.
     if (this.drain.hasDisconnected || (session && lastResumeId <= session.lastResumeId)) return undefined;
     if (session) return this.#attach(session, listener, options);
     const graceMs = this.#options.daemons?.isRunning ? PROXY_POLL_MS : options.validityMs;
@@ -310,7 +311,8 @@ export class Sessions {
   /** Starts granting, once all sessions are restored. */
   finishRestore(): void {
     const now = this.clock.now();
-    // Only a client that can resume still expects its waits.
+    // Only a client that can resume still expects its waits. Any other would never learn of a grant, which
+    // would block the name until the session expires.
     const unresumable = [...this.all()].filter(({ state, graceMs, proxy }) =>
       state !== "detached" || graceMs === 0 || proxy !== undefined
     );
@@ -347,6 +349,7 @@ export class Sessions {
 
   /** See {@link Session.detach}. */
   detach(session: Session, listener: SessionListener): void {
+    // The old connection may close only after the client has resumed the session on a new one.
     if (session.listener !== listener) return;
     const now = this.clock.now();
     // A proxy opens its session again if it has to, so a session without locks need not be kept.
@@ -354,13 +357,16 @@ export class Sessions {
       (session.locks.isEmpty || this.#isProxyRunning(session, now) === false);
     if (isAbandoned) return this.end(session, SERVER_STOPPED);
     if (session.graceMs > 0) {
+      // The grace period counts from the last message, so that it also bounds how long a frozen client blocks
+      // others. The client counts from when it sent that message, and so gives up first.
       const dueMs = (listener.lastHeardMs ?? now) + session.graceMs;
       if (dueMs > now) return this.#startGracePeriod(session, dueMs);
       return this.end(session, { outcome: "silent", why: `for ${session.graceMs / 1_000} s` });
     }
     const outcome = listener.hasTimedOut ? "silent" : "disconnected";
     if (!listener.forwarding?.isBroken) return this.end(session, { outcome });
-    // The client may still be relying on its locks, for as long as the last pong has promised.
+    // The link to the client's standby broke, not the client's own connection. The client may still be
+    // relying on its locks, for as long as the last pong has promised.
     this.#startGracePeriod(session, now + (session.validForMs ?? 0));
     session.cancelWaits();
     if (session.locks.isEmpty) this.end(session);
@@ -396,7 +402,8 @@ export class Sessions {
 
   /** See {@link Session.end}. */
   end(session: Session, ending = CLOSED): void {
-    if (this.#forget(session)) this.store.table.endSession(session.id, this.clock.now(), { ending });
+    const wasRegistered = this.#forget(session);
+    if (wasRegistered) this.store.table.endSession(session.id, this.clock.now(), { ending });
   }
 
   /** Like {@link end}, but gives the client a reason, either now or when it tries to resume. */
@@ -417,25 +424,27 @@ export class Sessions {
    * another key of the same subject is only disconnected.
    */
   terminateRevoked(): void {
-    const now = this.clock.now();
     this.#scheduleKeyExpiry();
     for (const session of [...this.#sessions.values()]) {
       const { listener, id, client, graceMs, access } = session;
       const { subject, ended } = access;
       if (session.isConnectionless && (ended === undefined || access.isReplaced)) {
+        // These requests are authenticated individually, and the subject still has a valid key. Ending the
+        // session would take the leases from a client that has merely rotated its key.
         const waiting = session.locks.waitIds();
-        // These requests are authenticated individually, so cancel only the waits whose own key is invalid.
         const revoked = waiting.filter((request) => session.accessOf(request).ended !== undefined);
-        if (ended === undefined || session.locks.lockCount > 0 || revoked.length < waiting.length) {
+        const isInUse = session.locks.lockCount > 0 || revoked.length < waiting.length;
+        if (ended === undefined || isInUse) {
+          const now = this.clock.now();
           for (const target of revoked) this.store.table.cancel(id, INTERNAL_REQUEST_ID, target, now);
           continue;
         }
-      } else if (ended === undefined) {
-        continue;
-      } else if (graceMs > 0 && access.isReplaced) {
-        if (!listener) continue;
-        session.detach(listener);
-        listener.disconnect();
+      }
+      if (ended === undefined) continue;
+      if (!session.isConnectionless && graceMs > 0 && access.isReplaced) {
+        // The client keeps its locks if it resumes with the new key.
+        if (listener) session.detach(listener);
+        listener?.disconnect();
         continue;
       }
       this.audit("session.revoked", { session: id, subject, client, reason: ended });

@@ -210,6 +210,7 @@ export class Store implements Admitter {
     const admission = this.#files?.admit(candidate, modes) ?? true;
     if (admission !== true) return admission;
     const token = this.nextToken();
+    // Without a token there is no grant, so give back the kernel lock, which nothing else would release.
     if (typeof token !== "number") this.settle(candidate.resource.name, union(candidate.resource.heldModes));
     return token;
   }
@@ -351,7 +352,10 @@ export class Store implements Admitter {
 
   // Commands
 
-  /** While nothing can be journaled, the holder could not be notified, but its lock file would be free. */
+  /**
+   * Refuses a break while nothing can be journaled. The notice to the holder would wait for the journal, but
+   * the lock file would be free at once, and an external program could take it beside an unaware holder.
+   */
   break(command: Break, now: number): void {
     const outage = this.#persistence?.outage;
     if (outage === undefined) return this.table.break(command, now);
@@ -375,6 +379,7 @@ export class Store implements Admitter {
       names,
       (name, done) => this.#files!.verify(name, done),
       (found) => {
+        // If the kernel lock was interrupted, an external program may have held the name in between.
         const lapsed = held?.entries.find(({ resource }) =>
           this.#files?.hasLapsedSince(resource.name, held.sinceMs)
         );
@@ -450,8 +455,12 @@ export class Store implements Admitter {
     const found = new Map<string, T>();
     let finish = () => {};
     for (const name of asked) {
-      ask(name, (result) => found.set(name, result).size === asked.length && finish());
+      ask(name, (result) => {
+        found.set(name, result);
+        if (found.size === asked.length) finish();
+      });
     }
+    // On a local directory, every result is in already, and `finish` has done nothing.
     if (found.size === asked.length) return effects(respond(found));
     const queries = getOrCreate(this.#queries, session, () => ({ count: 0 }));
     queries.count++;
@@ -460,7 +469,8 @@ export class Store implements Admitter {
         return timers.set({ dueMs: Infinity, heapIndex: -1, run: finish }, clock.now() + CONGESTION_POLL_MS);
       }
       if (this.table.sessions.has(session)) effects(respond(found));
-      if (--queries.count > 0) return;
+      queries.count--;
+      if (queries.count > 0) return;
       this.#queries.delete(session);
       queries.backlog?.resolve();
     };

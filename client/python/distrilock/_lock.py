@@ -260,6 +260,8 @@ class BaseLock:
             self._call("on_yield")
 
     def _deadline(self) -> float:
+        # After a store outage, the session's validity may have run out before this lock was granted. The caller
+        # does not get the lock until the ping has renewed it, so until then that is no reason to give the lock up.
         is_pending = self._validity_ping is not None and not self._validity_ping.settled.is_open
         return min(self._until, self._session.alive_until, math.inf if is_pending else self._session.valid_until)
 
@@ -320,7 +322,8 @@ class BaseLock:
             # `expiresIn` is absent if the lock's first TTL was rejected, although that TTL may still take
             # effect.
             left = clock.deadline_of(0, life, min(life, response.get("expiresIn", math.inf) / 1000))
-            # The server measured `left` between `sent` and now. Clamp the known deadline to that range.
+            # The server measured `left` between `sent` and now, so the true deadline is in that range. A known
+            # deadline within it is kept, or each slow response would shorten a maximum hold.
             known = -math.inf if self._is_late else self._until
             self._until = max(sent + left, min(known, clock.now() + left))
             self._is_late = False

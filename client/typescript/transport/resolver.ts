@@ -87,7 +87,11 @@ export async function connectToHost<T extends { close(): void }>(
         if (over.signal.aborted || signal.aborted) return connection.close();
         over.abort();
         resolve(connection);
-      }, (error) => --pendingCount + untried.length === 0 ? reject(error) : tryNext());
+      }, (error) => {
+        pendingCount--;
+        if (pendingCount + untried.length === 0) reject(error);
+        else tryNext();
+      });
     };
     addressesOf(host).then((addresses) => {
       untried.push(...addresses);

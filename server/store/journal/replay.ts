@@ -31,12 +31,13 @@ export class Replay {
   readonly maps = new Map<MapName, Map<string, unknown>>();
   /** The highest token in any record, including those of locks that have ended. */
   highestToken = 0;
-  /** In a salvage, the sessions whose own record is missing. */
-  readonly #orphans: Set<string> | undefined;
+  readonly #isSalvage: boolean;
+  /** The sessions that {@link #adoptOrphan} has made up, until their real record appears. */
+  readonly #standIns = new Set<string>();
 
   /** A _salvage_ reads a journal that lacks some records. */
   constructor({ isSalvage = false } = {}) {
-    this.#orphans = isSalvage ? new Set() : undefined;
+    this.#isSalvage = isSalvage;
   }
 
   /**
@@ -54,7 +55,7 @@ export class Replay {
     const [id, lock, value] = record;
     const session = this.sessions.get(id);
     if (lock !== null) return this.#applyRequest(id, lock, value as SavedRequest | undefined);
-    this.#orphans?.delete(id);
+    this.#standIns.delete(id);
     if (!value) this.sessions.delete(id);
     else if (session) session.saved = value as SavedSession;
     else this.sessions.set(id, { saved: value as SavedSession, requests: new Map(), highestId: 0 });
@@ -62,17 +63,29 @@ export class Replay {
 
   #applyRequest(id: string, lock: number, request: SavedRequest | undefined): void {
     for (const { token } of request?.entries ?? []) this.highestToken = Math.max(this.highestToken, token);
-    if (this.#orphans && request && (this.#orphans.has(id) || !this.sessions.has(id))) {
-      // A lock with a TTL may be a long lease, and is kept as one. The recovery pause covers the others.
+    const isOrphan = this.#isSalvage && (!this.sessions.has(id) || this.#standIns.has(id));
+    if (isOrphan && request) {
+      // Without a TTL, a lock lasts only as long as its session's grace period, which the pause covers.
       if (request.ttlMs === null) return;
-      this.apply([id, null, { graceMs: request.ttlMs, isConnectionless: true, sinceMs: request.sinceMs }]);
-      this.#orphans.add(id);
+      this.#adoptOrphan(id, request.ttlMs, request.sinceMs);
     }
     const session = this.sessions.get(id);
     if (!session) return;
     session.highestId = Math.max(session.highestId, lock);
     if (request) session.requests.set(lock, request);
     else session.requests.delete(lock);
+  }
+
+  /**
+   * Makes up a session for a lock with a TTL whose session record was in the damaged part of the journal.
+   *
+   * A replay normally ignores such a lock. But it may be a lease, whose holder can rely on it for days
+   * without any connection. The recovery pause lasts about a minute, after which the name would be granted to
+   * a second holder. As a lease of this stand-in session, the lock reserves its names for its TTL.
+   */
+  #adoptOrphan(id: string, ttlMs: number, sinceMs: number): void {
+    this.apply([id, null, { graceMs: ttlMs, isConnectionless: true, sinceMs }]);
+    this.#standIns.add(id);
   }
 
   /** Yields every lock and wait. */
@@ -86,6 +99,7 @@ export class Replay {
   *records(): Generator<JournalRecord> {
     for (const [id, { saved, requests, highestId }] of this.sessions) {
       yield [id, null, saved];
+      // This deletion carries the highest id, so that a resent acquire that has ended is not granted again.
       yield [id, highestId];
       for (const [lock, request] of requests) yield [id, lock, request];
     }

@@ -265,12 +265,16 @@ export class JournalWriter implements TableJournal {
     const { journal, timers } = this.#options;
     const state = this.#state;
     assert(state.name === "compacting", "only a compaction copies records");
+    // The journal has given up the compaction, for example on a full disk, and keeps its old file.
     if (journal.isCompacting === false) {
       this.#state = { name: "writing" };
       return;
     }
     let count = 0;
-    while (count < COPY_BATCH_SIZE && !state.copies.next().done) count++;
+    for (; count < COPY_BATCH_SIZE; count++) {
+      const { done } = state.copies.next();
+      if (done) break;
+    }
     this.commit();
     // The journal may have given up this compaction, and started another.
     if (this.#state !== state) return;
@@ -286,6 +290,8 @@ export class JournalWriter implements TableJournal {
     if (state === "ended") {
       // If the session has ended, its tombstone already covers its locks.
       if (session) {
+        // A request that began and ended within one batch was never saved. Its id is recorded anyway, or the
+        // next daemon would grant it again if the client resent it.
         const needsTombstone = request.isSaved || (session.isSaved && request.id > session.endedId);
         if (needsTombstone) entries.push([id, request.id]);
         session.endedId = Math.max(session.endedId, request.id);
@@ -294,6 +300,7 @@ export class JournalWriter implements TableJournal {
       return;
     }
     if (!this.#isRecorded(request)) return;
+    // A session without a grace period is not tracked, but its minimum hold must survive a restart.
     if (!session) {
       assert(!this.#recordsAll, "a cluster journals a session before its locks");
       const saved = { client, account, graceMs: 0, sinceMs: 0 };

@@ -111,6 +111,7 @@ export class KvElection implements Election {
       const activeState = candidate.follow(stored?.head.isReleased ? undefined : active);
       const isSlow = clock.now() - sentMs > SLOW_POLL_MS;
       const id = `${stored?.head.term} ${stored?.head.sequence}`;
+      // After an outage of the database, the active daemon gets the whole delay to write its next heartbeat.
       if (this.#lastHead?.id !== id || isSlow) this.#lastHead = { id, sinceMs: clock.now() };
       if (!isSlow) this.#timeoutMs = calls.traits.timeoutMsMin;
       const unchangedMs = Math.max(0, sentMs - this.#lastHead.sinceMs);
@@ -123,7 +124,8 @@ export class KvElection implements Election {
 
   /** Throws if the database is one that this daemon has seen being replaced. */
   #checkIsCurrent({ identity, stored }: ClusterState): void {
-    if (this.#lineage.accept(identity, stored?.head)) return;
+    const isAccepted = this.#lineage.accept(identity, stored?.head);
+    if (isAccepted) return;
     // The database's address may lead to the right server by now.
     this.#options.calls.disconnect?.();
     throw new KvFault(

@@ -246,7 +246,8 @@ export class KvJournal implements JournalSink {
     const { first, token } = this.#head;
     const isUnchanged = puts.length === 0 && !endsSnapshot && next.token === token && !next.isReleased;
     if (isUnchanged && !isHeartbeat && this.#hasLinearizableReads) {
-      // A read is enough to confirm the term.
+      // A linearizable read is enough to confirm the term. In PostgreSQL, a deposed primary still serves
+      // reads.
       await this.#transact([], this.#head);
     } else {
       // The chunks do not count until the last transaction has extended the range.
@@ -379,6 +380,7 @@ export class KvJournal implements JournalSink {
     this.#sentCount++;
     try {
       const outcome = await calls.transact(transaction, Math.min(this.#timeoutMs, leftMs));
+      // In PostgreSQL, a failed comparison has written nothing, so it may have come from a deposed primary.
       if (outcome.succeeded || this.#hasLinearizableReads) {
         this.#confirmedMs = sentMs;
         this.#failure = "failed";

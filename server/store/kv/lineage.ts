@@ -92,7 +92,11 @@ function isEarlierTimeline(
   return one !== undefined && other !== undefined && one < other;
 }
 
-/** Whether `head` cannot descend from `earlier`, so that the database must have lost acknowledged writes. */
+/**
+ * Whether `head` cannot descend from `earlier`, so that the database must have lost acknowledged writes. A
+ * term that took over from a rolled-back head can overtake the lost sequence number, so for another term it
+ * is the first sequence number that counts.
+ */
 function isRolledBack(head: Head | undefined, earlier: Progress): boolean {
   if (!head || head.token < earlier.token) return true;
   return head.term === earlier.term

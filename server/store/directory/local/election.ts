@@ -45,7 +45,8 @@ export class LocalElection implements Election {
     return Promise.try(() => {
       const { directory } = this.#options;
       const owner = this.#owner ??= new OwnerFile(directory);
-      if (!candidate.isEligible || !owner.tryLock()) return void candidate.follow(this.#readActive());
+      const hasWon = candidate.isEligible ? owner.tryLock() : false;
+      if (!hasWon) return void candidate.follow(this.#readActive());
       const socket = this.#publish(candidate.daemon);
       this.#owner = this.#lastActive = undefined;
       return new LocalJournal({ ...this.#options, owner, socket });

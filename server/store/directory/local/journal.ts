@@ -128,7 +128,8 @@ export class LocalJournal implements Term, JournalSink {
     const replay = new LocalReplay();
     let count = 0;
     for (const _step of replay.read(this.#file, status, boot, clock)) {
-      if (++count % RECORDS_PER_SLICE === 0) await pause();
+      count++;
+      if (count % RECORDS_PER_SLICE === 0) await pause();
     }
     checkExtent(directory, this.#file.extent, status);
     const isCut = isShorter(this.#file.extent, status?.written);
@@ -150,7 +151,9 @@ export class LocalJournal implements Term, JournalSink {
     const downMs = last && downtimeSince(last, boot, clock);
     this.#epochMs = last ? last.atMs + (downMs ?? 0) - clock.now() : epochMsOf(clock);
     const unsyncedMs = status?.unsyncedMs ?? (last ? UNSYNCED_GRACE_MS_MAX : 0);
-    // The uptime does not shorten the pause, because the disk may have moved to another host.
+    // After a reboot, or if the file is shorter than it was, the unsynced lines may be gone while their
+    // holders still rely on their locks. The uptime does not shorten the pause, because the disk may have
+    // moved to another host.
     const pauseMs = downMs === undefined || isCut ? unsyncedMs : 0;
     const recovery = pauseMs > 0 ? requestRecovery(state, { cause: "power", pauseMs }) : [];
     // Under its old header, the earlier release would misread this one's records after a rollback. The new
@@ -160,7 +163,8 @@ export class LocalJournal implements Term, JournalSink {
     const written = pauseMs > 0 && status ? status.written : this.#file.extent;
     this.#status = { ...this.#status, written, synced: this.#file.extent };
     this.#unsyncedMs = pauseMs;
-    // Otherwise, damage to this boot's first line would pass for a power failure in the previous boot.
+    // The first line is synced. Otherwise later damage to it would leave a timestamp of the previous boot as
+    // the last one, and would pass for a power failure instead of being reported.
     this.#needsSync = true;
     for (const lock of state.requests()) this.#cover(graceMsOfSaved(lock));
     this.#state = "writing";
@@ -399,7 +403,8 @@ export class LocalJournal implements Term, JournalSink {
 
   /** Runs a step of a compaction. After a failure, the old file remains the journal. */
   #compact(step: () => void): void {
-    if (!this.#orWarn(step)) this.#file.abortCompaction();
+    const hasSucceeded = this.#orWarn(step);
+    if (!hasSucceeded) this.#file.abortCompaction();
   }
 
   #orWarn(work: () => void): boolean {

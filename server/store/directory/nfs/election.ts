@@ -121,11 +121,13 @@ export class NfsElection implements Election {
       );
     }
     if (status) watched.status = status;
+    // After an outage of the NFS server, the active daemon gets the whole delay to write its next heartbeat.
     if (hasChanged || clock.now() - sentMs > SLOW_POLL_MS) watched.sinceMs = undefined;
     watched.sinceMs ??= clock.now();
     const active = candidate.follow(status?.isReleased ? undefined : status?.daemon);
     // A daemon that has only just won the term has no status yet.
     const delayMs = candidate.delayFactor() * takeoverDelayMs(status ? active : "silent");
+    // Count only until the read was sent, since a heartbeat may have been written while it was in flight.
     return Math.max(0, sentMs - watched.sinceMs) >= delayMs ? "replace" : "follow";
   }
 

@@ -87,7 +87,7 @@ export class NfsJournal implements Term, JournalSink {
   #beatMs = -Infinity;
   /** When the last read that found the term unsealed was sent. */
   #confirmedMs: number;
-  /** Whether that was too long ago at the watchdog's last tick. */
+  /** Whether the watchdog's previous tick found the confirmation overdue. See {@link #watch}. */
   #wasOverdue = false;
   /** Why the last write has failed, until one succeeds. */
   #failure: string | undefined;
@@ -151,7 +151,7 @@ export class NfsJournal implements Term, JournalSink {
     this.#token = this.#writtenToken = Math.max(token, tokenFloorAt(clock.wallMs()), 0);
     const segment = await this.#retry(() => this.#createSegment());
     const lines = encodeLines(this.#snapshotOf(replay), 0);
-    for (let chunk; (chunk = takeChunk(lines)).length > 0;) {
+    for (const chunk of inChunks(lines)) {
       await this.#retry(() => this.#append(segment, chunk));
     }
     await this.#switchTo(segment);
@@ -242,9 +242,12 @@ export class NfsJournal implements Term, JournalSink {
     const compaction = this.#compaction;
     const line = this.#takeLine();
     if (line) await this.#retry(() => this.#append(segment!, encodeLine(line, segment!.bytes)));
-    const isCopied = (compaction.state === "copying" || compaction.state === "complete") &&
-      (!line || await this.#copy(compaction.segment, line));
-    if (isCopied && compaction.state === "complete") await this.#switchTo(compaction.segment);
+    if (compaction.state === "copying" || compaction.state === "complete") {
+      // A segment that lacks this batch must never become the journal.
+      const hasBatch = line ? await this.#copy(compaction.segment, line) : true;
+      if (hasBatch && compaction.state === "complete") await this.#switchTo(compaction.segment);
+    }
+    // The seal is read after the write. If the term is unsealed now, any later term will find the batch.
     await this.#retry(async () => {
       if (this.#isBeatDue) await this.#writeStatus();
       await this.#confirm();
@@ -392,12 +395,19 @@ export class NfsJournal implements Term, JournalSink {
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
 
-  /** Requests heartbeats, and disconnects the clients before a later term can have given their locks away. */
+  /**
+   * Requests heartbeats, and disconnects the clients before a later term can have given their locks away.
+   *
+   * While the NFS server hangs, this daemon cannot tell whether it has been replaced. Clients of the older
+   * protocols rely on a lock until their connection closes, so it must close within `stepDownMs` of the last
+   * confirmation. But a confirmation is also overdue if this process was merely paused, and disconnecting
+   * then would end every such lock for nothing. So the first overdue tick, which comes a heartbeat early,
+   * only lets the heartbeat above try. The clients are disconnected if the next tick is still overdue.
+   */
   #watch(): void {
     const { clock, stepDownMs } = this.#options;
     if (this.#isBeatDue) this.#resume?.();
     const isOverdue = clock.now() + HEARTBEAT_MS >= this.#confirmedMs + stepDownMs;
-    // After a pause of this process, the time may be up although the NFS server is healthy, so try once.
     if (isOverdue && this.#wasOverdue) this.#host?.disconnect?.();
     this.#wasOverdue = isOverdue;
   }
@@ -411,15 +421,17 @@ export class NfsJournal implements Term, JournalSink {
   }
 }
 
-/** Joins the next lines into about {@link CHUNK_BYTES}. */
-function takeChunk(lines: Iterator<Uint8Array>): Uint8Array {
-  const taken: Uint8Array[] = [];
-  for (
-    let bytes = 0, next;
-    bytes < CHUNK_BYTES / 2 && !(next = lines.next()).done;
-    bytes += next.value.length
-  ) {
-    taken.push(next.value);
+/** Joins lines into pieces of about {@link CHUNK_BYTES}. */
+function* inChunks(lines: Iterable<Uint8Array>): Generator<Uint8Array> {
+  let taken: Uint8Array[] = [];
+  let bytes = 0;
+  for (const line of lines) {
+    taken.push(line);
+    bytes += line.length;
+    if (bytes < CHUNK_BYTES / 2) continue;
+    yield Buffer.concat(taken);
+    taken = [];
+    bytes = 0;
   }
-  return Buffer.concat(taken);
+  if (bytes > 0) yield Buffer.concat(taken);
 }

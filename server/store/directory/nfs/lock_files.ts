@@ -245,7 +245,8 @@ export class NfsLockFiles extends LockFiles {
       this.record(file, strength, result);
       this.#options.record?.(outcomeOf(result), (now - startMs) / 1_000);
       if (typeof result === "object") faults.set(file, result);
-      if ((this.#wanted.get(file) ?? Infinity) <= strength && this.#wanted.delete(file)) {
+      if ((this.#wanted.get(file) ?? Infinity) <= strength) {
+        this.#wanted.delete(file);
         retried.push(file.name);
       }
     }

@@ -272,6 +272,8 @@ export class Terms {
     } finally {
       void this.files.close(file);
     }
+    // A daemon that died during its last write leaves a hole in the last line, and has told no client about
+    // that batch. Any other bad line may have been acknowledged.
     const isTorn = bad?.hasHole && bad.start >= completeBytes && bad.end === start + rest.length;
     if (bad && !isTorn) return `bad checksum at byte ${bad.start}`;
     if (gap !== undefined) return `a missing line at byte ${gap}`;

@@ -83,6 +83,10 @@ final class Heartbeat {
     return Math.min(2 * intervalMs, Session.RESPONSE_TIMEOUT_MS) - silenceMs;
   }
 
+  /**
+   * The deadline counts from when the request was sent. Its response may have been delayed while
+   * the server's own count was running.
+   */
   private void extend(Message response, Moment sent) {
     long lifetimeMs = hello.number("grace");
     if (hasGrace()) {

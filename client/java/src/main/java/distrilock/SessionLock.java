@@ -159,6 +159,7 @@ final class SessionLock implements HeldLock {
 
   /** Notifies the holder. The server may still consider the lock held, so a release follows. */
   void lose(Loss kind, String why) {
+    // An expiry after the release is harmless. Any other loss may have happened during the work.
     if (state == State.LOST || (state == State.RELEASED && kind == Loss.EXPIRED)) {
       return;
     }
@@ -283,6 +284,7 @@ final class SessionLock implements HeldLock {
   }
 
   private void onRenewal(Call call, LockException error) {
+    // The response to an earlier renewal may promise a longer TTL than a later one has set.
     if (call != renewal) {
       return;
     }
