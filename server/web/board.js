@@ -331,8 +331,8 @@ function giveUp(entry, party) {
   remove(entry, "waiting", party);
 }
 
-/** Requests count as stuck after waiting this long. */
-export const STUCK_MS = 3_000;
+/** A queue counts as stuck once it has not moved for this long. */
+export const STUCK_MS = 10_000;
 /** How many waiters are shown per blocker. The rest of a chain is only counted. */
 export const LINES_MAX = 8;
 
@@ -397,7 +397,7 @@ const FOLLOWED_MAX = 8;
  * @returns {Blocker[]}
  */
 export function findBlockers(board, now) {
-  const stuck = board.contended(now).filter((entry) => oldestOf(entry) <= now - STUCK_MS);
+  const stuck = board.contended(now).filter((entry) => movedMsOf(entry) <= now - STUCK_MS);
   const waits = waitGraph(board, stuck);
   const blamed = blame(waits);
   const edges = waits.flatMap((wait) => blamed.get(wait) ?? []);
@@ -426,6 +426,20 @@ export function findBlockers(board, now) {
   return blockers.sort((a, b) =>
     isDeadlock(b) - isDeadlock(a) || b.count - a.count || a.oldestMs - b.oldestMs
   );
+}
+
+/**
+ * Returns when a name's queue last moved: when its oldest waiter arrived, or a lock that blocks this waiter
+ * was granted. A long wait behind a series of short holds is ordinary queueing, and has no holder to blame.
+ *
+ * @param {Readonly<Entry>} entry
+ */
+function movedMsOf(entry) {
+  const oldestMs = oldestOf(entry);
+  const oldest = entry.waiting.find(({ since }) => since === oldestMs);
+  const conflicts = oldest ? RULES[oldest.convertingTo ?? oldest.mode].conflicts : [];
+  const grantTimes = entry.held.filter(({ mode }) => conflicts.includes(mode)).map(({ since }) => since);
+  return Math.max(oldestMs, ...grantTimes);
 }
 
 /**

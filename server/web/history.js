@@ -27,6 +27,8 @@ const ENTRIES_MAX = 500;
 /** The shortest interval of an overview, which therefore cannot divide such a range. */
 const STEP_MS_MIN = 1_000;
 const COLUMN_PX_MIN = 7;
+/** Enough to narrow a week to seconds. */
+const FITTING_ROUNDS_MAX = 4;
 /** The width below which the style sheet has its layout for phones. */
 const PHONE = "(max-width: 48rem)";
 const TOP_NAMES_MAX = 10;
@@ -115,18 +117,19 @@ export class HistoryView {
         this.#api.history({ ...entryQuery, notable: String(notable) }),
         this.#api.top({ ...query, limit: TOP_NAMES_MAX }),
       ]);
-      const limit = Math.floor(document.body.clientWidth / COLUMN_PX_MIN);
-      const [overview, notablePage] = await Promise.all([
-        !this.#isFiltered && needsOverview(page, range) ? this.#api.overview({ ...query, limit }) : undefined,
+      const hasOverview = !this.#isFiltered && needsOverview(page, range);
+      const [fitted, notablePage] = await Promise.all([
+        hasOverview ? this.#loadOverview(query, range, isRelative) : undefined,
         page.more && !notable ? this.#api.history({ ...entryQuery, notable: "true" }) : page,
       ]);
+      const overview = fitted?.overview;
       if (load !== this.#loads) return;
       // Failures must not drop out of view when there are too many entries.
       const failures = page.more || notable ? notablePage.entries.filter(isFailure) : [];
       const others = failures.length > 0 ? page.entries.filter((entry) => !isFailure(entry)) : page.entries;
       const listed = [...others, ...failures.toSorted((a, b) => severityOf(a) - severityOf(b))];
       const drawn = { ...page, entries: listed.toSorted((a, b) => a.requested - b.requested) };
-      this.#showChart(drawn, overview, isRelative && !overview ? fitRange(range, drawn) : range);
+      this.#showChart(drawn, overview, fitted?.range ?? (isRelative ? fitRange(range, drawn) : range));
       this.#showTables({ ...page, entries: listed }, top, failures.length > 0);
       // On a phone, the tables would be many times as long as the overview.
       const isCompact = overview !== undefined && matchMedia(PHONE).matches;
@@ -139,6 +142,26 @@ export class HistoryView {
       this.#results.hidden = true;
       showNotes([error.message]);
     }
+  }
+
+  /**
+   * Loads the overview of a range. A range such as "the last day" is narrowed to the part that has entries.
+   *
+   * @param {{ name: string, since: number, until: number | string }} query
+   * @param {TimeRange} range
+   * @param {boolean} isRelative
+   */
+  async #loadOverview(query, range, isRelative) {
+    const limit = Math.floor(document.body.clientWidth / COLUMN_PX_MIN);
+    let overview = await this.#api.overview({ ...query, limit });
+    // Each round has shorter buckets, which locate the entries more precisely.
+    for (let round = 0; isRelative && round < FITTING_ROUNDS_MAX; round++) {
+      const used = usedPartOf(overview, range);
+      if (used.to - used.from > (range.to - range.from) / 2) break;
+      range = used;
+      overview = await this.#api.overview({ ...query, since: range.from, until: range.to, limit });
+    }
+    return { overview, range };
   }
 
   /** Reads the query from the URL, and fills in the form. */
@@ -279,6 +302,22 @@ function routeOf({ from, to }) {
 function needsOverview({ entries, more }, { from, to }) {
   const newCount = entries.filter(({ requested }) => requested >= from).length;
   return more && to - from > STEP_MS_MIN && newCount > entries.length / 2;
+}
+
+/**
+ * Returns the part of a range in which an overview has entries or gaps, or all of it if there are none.
+ *
+ * @param {HistoryOverview} overview
+ * @param {TimeRange} range
+ */
+function usedPartOf({ buckets, step, gaps }, range) {
+  const used = buckets.filter(({ holds, waits, failures, losses }) => holds + waits + failures + losses > 0);
+  const parts = [...used.map(({ from }) => ({ from, to: from + step })), ...gaps];
+  if (parts.length === 0) return range;
+  return {
+    from: Math.max(range.from, Math.min(...parts.map(({ from }) => from))),
+    to: Math.min(range.to, Math.max(...parts.map(({ to }) => to))),
+  };
 }
 
 /**

@@ -7,11 +7,10 @@
 /** @import { Api } from "./api.js" */
 /** @import { Blocker, Queue } from "./board.js" */
 /** @import { Board } from "./board.js" */
-import { findBlockers, LINES_MAX, STUCK_MS } from "./board.js";
+import { findBlockers, LINES_MAX } from "./board.js";
 import { bindCopyButton, byId, element, nameButton, replaceAll, setText } from "./element.js";
 import {
   clockTime,
-  duration,
   expiryOf,
   formatCount,
   kindText,
@@ -82,7 +81,7 @@ export class BlockerSummary {
     this.#healthy.hidden = this.#blockers.length > 0 || hasJobAlerts;
     this.#first.hidden = size > 0 || hasJobAlerts;
     setText(this.#title, size === 0 ? "Nothing is locked" : "No stuck requests");
-    const waits = waitingCount === 0 ? "no waiters" : `no wait longer than ${duration(STUCK_MS)}`;
+    const waits = waitingCount === 0 ? "no waiters" : `${plural(waitingCount, "request")} waiting`;
     setText(this.#subtitle, size === 0 ? "" : `${plural(heldCount, "lock")} held, ${waits}.`);
     return this.#blockers.reduce((sum, blocker) => sum + blocker.count, 0);
   }

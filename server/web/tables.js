@@ -162,7 +162,7 @@ class LockRow {
   #mode = element("span", { class: "mode" });
   #holder = element("bdi", { class: "who" });
   #location = element("bdi", { class: "hint" });
-  #others = element("span", { class: "hint" });
+  #others = element("span", { class: "others" });
   #reason = element("bdi");
   #age = element("span", { class: "num" });
   #waiting = element("span", { class: "num" });
@@ -179,7 +179,7 @@ class LockRow {
       element("th", { role: "rowheader", scope: "row" }, nameButton(name, onOpen), " ", this.#kind),
       cell(
         "holder",
-        element("span", { dir: "ltr" }, this.#holder, " ", this.#mode, this.#others, this.#location),
+        element("span", { dir: "ltr" }, this.#holder, this.#others, " ", this.#mode, this.#location),
       ),
       cell("reason", this.#reason),
       cell("age", this.#age),
@@ -207,8 +207,9 @@ class LockRow {
     const who = holder ? nameOf(holder) : "no local holder";
     const more = heldCount > 1 ? ` and ${formatCount(heldCount - 1)} more` : "";
     setText(this.#holder, slots === undefined ? who : `${heldCount} of ${slots} slots`);
-    setText(this.#others, slots === undefined ? more : ` ${who}${more}`);
-    setText(this.#location, holder ? ` ${locationOf(holder)}` : "");
+    setText(this.#others, slots === undefined ? more : `: ${who}${more}`);
+    // With several holders, one location would seem to belong to all of them.
+    setText(this.#location, holder && heldCount === 1 ? ` ${locationOf(holder)}` : "");
     setText(this.#reason, holder?.reason ?? "");
     setText(this.#age, holder ? shortDuration(now - holder.since) : "");
     const longest = waiting.length === 0 ? "" : ` for ${shortDuration(now - sinceOf(waiting))}`;

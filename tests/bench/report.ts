@@ -19,7 +19,7 @@ export interface Row {
 
 const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 const PAGE = `${ROOT}docs/benchmarks.md`;
-const CHART = `${ROOT}docs/pictures/speed.svg`;
+const PICTURES = `${ROOT}docs/pictures`;
 
 export function format(value: number): string {
   return value.toLocaleString("en", { maximumSignificantDigits: value < 100 ? 2 : 3 });
@@ -78,8 +78,8 @@ export async function replaceSection(path: string, marker: string, text: string)
   await save(path, page.replace(section, `\n\n${text}\n\n`));
 }
 
-const [LABEL_WIDTH, PANEL_WIDTH, BAR_WIDTH, PANEL_HEIGHT, ROW_HEIGHT] = [156, 250, 180, 191, 21];
-const STYLE = "text{font-family:system-ui,sans-serif;font-size:12px;fill:#1f2328}.page{fill:#fff}" +
+const [LABEL_WIDTH, PANEL_WIDTH, BAR_WIDTH, PANEL_HEIGHT, ROW_HEIGHT] = [140, 275, 200, 180, 21];
+const STYLE = "text{font-family:system-ui,sans-serif;font-size:14px;fill:#1f2328}.page{fill:#fff}" +
   "@media(prefers-color-scheme:dark){text{fill:#e6edf3}.page{fill:#0d1117}}";
 
 /**
@@ -97,17 +97,22 @@ export async function saveChart(rows: readonly Row[]): Promise<void> {
   const labels = contended.map(({ system }, index) =>
     `<text x="-10" y="${66 + index * ROW_HEIGHT}" text-anchor="end">${system}</text>`
   ).join("\n");
+  await save(`${PICTURES}/speed.svg`, layOut(panels, labels, 2));
+  await save(`${PICTURES}/speed-phone.svg`, layOut(panels, labels, 1));
+}
+
+/** Returns an SVG document with the panels in columns, and the labels beside each row. */
+function layOut(panels: readonly string[], labels: string, columns: number): string {
   const placed = panels.map((panel, index) => {
-    const [x, y] = [LABEL_WIDTH + index % 3 * PANEL_WIDTH, Math.floor(index / 3) * PANEL_HEIGHT];
-    return `<g transform="translate(${x} ${y})">\n${index % 3 === 0 ? labels : ""}\n${panel}\n</g>`;
+    const [x, y] = [LABEL_WIDTH + index % columns * PANEL_WIDTH, Math.floor(index / columns) * PANEL_HEIGHT];
+    return `<g transform="translate(${x} ${y})">\n${index % columns === 0 ? labels : ""}\n${panel}\n</g>`;
   });
-  const size = `${LABEL_WIDTH + 3 * PANEL_WIDTH} ${2 * PANEL_HEIGHT}`;
-  const svg = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 ${size}" role="img">
+  const [width, height] = [LABEL_WIDTH + columns * PANEL_WIDTH, panels.length / columns * PANEL_HEIGHT];
+  return `<svg xmlns="http://www.w3.org/2000/svg" width="${width}" viewBox="0 0 ${width} ${height}" role="img">
 <title>Lock performance in a Node application</title><style>${STYLE}</style>
 <rect class="page" width="100%" height="100%"/>
 ${placed.join("\n")}
 </svg>`;
-  await save(CHART, svg);
 }
 
 function drawPanel(rows: readonly Row[], unit: string, valueOf: (row: Row) => number): string {

@@ -444,8 +444,8 @@ export function isGob(second: number | undefined): boolean {
 }
 
 /**
- * Decodes a stream in Go's `encoding/gob` format into JSON requests for {@link parseOriginalRequest}. Only the
- * original client's request struct is supported. Decoding stops at the first error.
+ * Decodes a stream in Go's `encoding/gob` format into JSON requests for {@link parseOriginalRequest}. Only
+ * the original client's request struct is supported. Decoding stops at the first error.
  *
  * A stream is a sequence of length-prefixed messages. A negative type id introduces a type definition, and a
  * positive id a value of that type. Zero-valued fields are omitted.

@@ -155,7 +155,7 @@ for (const { document, language, tool, expected } of EXAMPLES) {
       sh: ["sh"],
       python: ["PYTHONDONTWRITEBYTECODE=1", `PYTHONPATH=${fileURLToPath(ROOT)}client/python`, "python3"],
     };
-    const run = await runTool("env", runners[language] ?? [], text);
+    const run = await runTool("env", [`DISTRILOCK_SERVER=${daemon.url}`, ...runners[language] ?? []], text);
     match(run?.text.trim() ?? "", expected);
     const left = await (await fetch(`http://127.0.0.1:${daemon.httpPort}/v1/names`)).json();
     deepEqual(left, { names: [], next: null });

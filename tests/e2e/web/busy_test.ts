@@ -95,8 +95,10 @@ test("5,000 locks are one screen of overview, which zooms in to the timeline", a
   const chart = (await phone.page.locator("#overview").boundingBox())!;
   ok(chart.y + chart.height <= PHONE.height, "the overview needs no scrolling");
   equal(await phone.text("#history-notes"), "");
+  const first = (await phone.page.locator("#overview .column").first().boundingBox())!;
+  ok(first.x < chart.x + chart.width / 2, "the range fits the data");
   await phone.checkAccessibility();
-  // A tap far from the only column still zooms in on it.
+  // A tap beside the columns still zooms in on the nearest.
   await phone.page.mouse.click(chart.x + 5, chart.y + 50);
   await eventually("the range is narrower", () => phone.page.url().includes("from="));
   const route = new URLSearchParams(new URL(phone.page.url()).hash.slice(1));

@@ -128,7 +128,7 @@ const OPTION_CASES: readonly [
   ],
   ["--no-lock-files", "true", "NO_LOCK_FILES", "noLockFiles", true, { noLockFiles: true }],
   ["--locks-max", "7", "LOCKS_MAX", "locksMax", 7, { locksMax: 7 }],
-  ["--keep-lock-files", "true", "KEEP_FILES", "keepLockFiles", true, { keepLockFiles: true }],
+  ["--keep-lock-files", "true", "KEEP_LOCK_FILES", "keepLockFiles", true, { keepLockFiles: true }],
   [
     "--connections-max",
     "7000",

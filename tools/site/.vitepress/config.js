@@ -33,12 +33,32 @@ function sidebar() {
   }));
 }
 
+/** A table with a longer cell is prose, which a phone cannot show in several columns. */
+const CELL_LENGTH_MAX = 60;
+
+/** Marks the tables of prose, and gives each cell its column's heading, for `theme/site.css`. */
+function labelTables({ tokens }) {
+  let table, headings, column;
+  for (const [index, token] of tokens.entries()) {
+    const text = () => tokens[index + 1].children.map(({ content }) => content).join("");
+    if (token.type === "table_open") [table, headings] = [token, []];
+    if (token.type === "th_open") headings.push(text());
+    if (token.type === "tr_open") column = 0;
+    if (token.type !== "td_open") continue;
+    token.attrSet("data-label", headings[column++]);
+    if (text().length > CELL_LENGTH_MAX) table.attrSet("class", "prose");
+  }
+}
+
+const icon = `data:image/svg+xml,${encodeURIComponent(readFileSync("../../server/web/icon.svg", "utf8"))}`;
+
 /** Ranks the users' pages above the generated reference and the internals. Runs in the browser. */
 const boostDocument = (id) => /\/(?:api|internals)\//.test(id) ? 0.25 : 1;
 
 export default {
   title: "distrilock",
   description: "A distributed lock manager that warns you before you lose a lock",
+  head: [["link", { rel: "icon", href: icon }]],
   srcDir: "pages",
   outDir: "../site",
   rewrites: asIndex,
@@ -48,7 +68,11 @@ export default {
     attrs: { disable: true },
     anchor: { slugify: (heading) => slug(heading) },
     config(markdown) {
+      markdown.core.ruler.push("label_tables", labelTables);
       const { rules } = markdown.renderer;
+      // VitePress's own rule drops the attributes.
+      rules.table_open = (tokens, index, _options, _env, self) =>
+        `<table tabindex="0"${self.renderAttrs(tokens[index])}>`;
       const { link_open: renderLink, code_inline: renderCode } = rules;
       rules.link_open = (tokens, index, options, env, self) => {
         tokens[index].attrSet("href", rewriteLink(tokens[index].attrGet("href"), env.relativePath));
@@ -59,6 +83,7 @@ export default {
     },
   },
   themeConfig: {
+    logo: icon,
     nav: [
       { text: "TypeScript", link: "/api/typescript/" },
       { text: "HTTP", link: "/api/http/", target: "_self" },

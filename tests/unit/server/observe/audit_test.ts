@@ -186,7 +186,7 @@ Deno.test("Reloads runs every component and reports each result", async () => {
   reloads.add("second", async () => void done.push(await Promise.resolve("second")));
   const { log, lines } = recordingLog();
   await reloads.run(log, auditInLog(log));
-  deepEqual([done, reloads.counts], [["second"], { done: 1, failed: 1 }]);
+  deepEqual([done, reloads.counts], [["second"], { ok: 1, failed: 1 }]);
   deepEqual(lines.map(({ event, part, done }) => [event, part, done]), [
     ["daemon.reload_failed", "first", undefined],
     ["audit.config.reload", "first", false],

@@ -176,6 +176,19 @@ Deno.test("findBlockers: a multi-name request is blocked on the names that are h
   );
 });
 
+Deno.test("findBlockers: a queue that moves is not stuck, however long its waits are", () => {
+  const waiting = [party(2, { session: "y", since: 0 })];
+  const behindHolderOf = (heldMs: number, ...others: Party[]) => {
+    const board = boardWith(
+      state("a", [party(1, { session: "x", since: NOW - heldMs }), ...others], waiting),
+    );
+    return formatBlockers(findBlockers(board, NOW));
+  };
+  deepEqual(behindHolderOf(1_000), []);
+  deepEqual(behindHolderOf(STUCK_MS), ["x 1: a(y)"]);
+  deepEqual(behindHolderOf(STUCK_MS, party(3, { mode: "NL" })), ["x 1: a(y)"]);
+});
+
 Deno.test("findBlockers: a waiter on a free name is blocked by an earlier multi-name request", () => {
   const held = state("a", [party(1, { session: "x", since: 0 })], [party(2)]);
   const [y, z] = [party(3, { session: "y" }), party(4, { session: "z" })];
