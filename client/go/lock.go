@@ -381,8 +381,9 @@ func (l *Lock) checkDeadlineLocked() {
 
 // describeExpiry names the limit that has ended the lock, with its duration.
 func (l *Lock) describeExpiry() string {
-	// The client gives a lock up early, by less than a tenth of its limit.
-	if l.maxHold <= l.ttl || time.Since(l.grantedAt) > l.maxHold/10*9 {
+	// The client gives a lock up early, by less than a tenth of its limit. After a pause, both limits may have
+	// passed, so this depends on the deadline and not on the current time.
+	if l.maxHold <= l.ttl || l.deadline.Sub(l.grantedAt) > l.maxHold/10*9 {
 		return fmt.Sprintf("its maximum hold of %v ended", l.maxHold)
 	}
 	return fmt.Sprintf("its TTL of %v ended", l.ttl)

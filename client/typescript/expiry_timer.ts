@@ -196,7 +196,7 @@ export class ExpiryTimer {
   /** Handles an `expiring` push: renews if the renewal timer is late, and otherwise warns the holder once. */
   expiring(): void {
     this.syncRenewals();
-    const [next] = this.#deadlines().sort((one, other) => endOf(one) - endOf(other));
+    const [next] = this.#deadlines().sort(byEnd);
     if (next === this.#ttl && this.#isDue()) void this.#renew();
     else if (next !== undefined) this.#warn(next);
   }
@@ -274,7 +274,8 @@ export class ExpiryTimer {
     const nowMs = this.#options.clock.now();
     this.syncRenewals();
     this.#detectPause(nowMs);
-    const expired = this.#deadlines().find((one) => endOf(one) <= nowMs);
+    // After a pause, several deadlines may have passed. The earliest is the reason.
+    const [expired] = this.#deadlines().filter((one) => endOf(one) <= nowMs).sort(byEnd);
     if (expired !== undefined) {
       this.stop();
       return this.#options.lose(expired.reason, { cause: this.#cause, why: this.#describePause(expired) });
@@ -325,6 +326,10 @@ function deadline(sinceMs: number, lifeMs: number, reason: LossReason): Deadline
 
 function endOf(deadline: Deadline | undefined): number {
   return deadline ? deadline.sinceMs + withoutMargin(deadline.lifeMs) : Infinity;
+}
+
+function byEnd(one: Deadline, other: Deadline): number {
+  return endOf(one) - endOf(other);
 }
 
 /** Returns the usable part of a lifetime in milliseconds, after subtracting the safety margin. */

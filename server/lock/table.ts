@@ -446,7 +446,9 @@ export class LockTable {
       return this.#convertUp(upward, now);
     }
     // Converting downward or to the same mode never blocks, and keeps the token.
-    if (entry.valueOpen && !covers(mode, "PW")) this.#closeValue(entry, "released");
+    const mayStillWrite = covers(mode, "PW");
+    // A holder that gives up writing has finished its value, which must stay valid if the holder dies later.
+    if (entry.valueOpen && !mayStillWrite) this.#closeValue(entry, "released");
     // This may be the retry of an upward conversion, whose response needs a value. After a restart, only the
     // value that the holder wrote is available.
     if (entry.valueOpen) entry.value ??= this.#admitter.values.get(entry.resource.name);

@@ -302,7 +302,8 @@ export class Leases {
         "or belongs to another subject.";
       throw new Refusal({ code: "NOT_HELD", message });
     }
-    // This caller is going to rely on the lease, so it must stay even if the acquire's client has gone.
+    // The response tells this caller that the key holds the lease, even if it is a refusal of the token. So
+    // the lease must stay although the client of its acquire may have gone.
     lease.isPromised = true;
     const { token: current } = lock.entries.find(({ resource }) => resource.name === name) ?? lock.entry;
     if (token !== undefined && token !== current) {

@@ -441,8 +441,10 @@ export class Sessions {
         }
       }
       if (ended === undefined) continue;
+      // The subject has another valid key, as in a rotation, and the client keeps its locks if it resumes
+      // with that. A proxy resumes with its client's old key, is refused, and then disconnects that client.
+      // The session of a lease key gets here only if it is idle, and simply ends.
       if (!session.isConnectionless && graceMs > 0 && access.isReplaced) {
-        // The client keeps its locks if it resumes with the new key.
         if (listener) session.detach(listener);
         listener?.disconnect();
         continue;
@@ -635,7 +637,7 @@ function mapNameParties<S extends NameState>(state: S, change: (party: Party) =>
   return { ...state, held: state.held.map(change), waiting: state.waiting.map(change) };
 }
 
-/** Strips the blockers and the cycle from an error, to save space in the output buffer. */
+/** Strips the blockers and the cycle from an error and its message, to save space in the output buffer. */
 function withoutBlockers(refused: Refused): Refused {
   const { blockedBy, cycle, blockedAt: _, ...rest } = refused;
   if (!blockedBy && !cycle) return refused;

@@ -844,6 +844,16 @@ scenario("a loss names the maximum hold with its unit", {}, async (stage) => {
   match((await driver.release(lock).response()).message, /max.*hold.*\b(1500ms|1\.5s)\b/i);
 });
 
+scenario("after a pause, a loss names the limit that ended first", {}, async (stage) => {
+  const { driver } = await stage.start();
+  const lock = await driver.hold("a", { maxHoldMs: 3_000, ttlMs: 1_000 });
+  driver.signal("SIGSTOP");
+  await sleep(3_000);
+  driver.signal("SIGCONT");
+  await lock.event("lost");
+  match((await driver.release(lock).response()).message, /\bttl\b/i);
+});
+
 scenario("a request that fails while DNS is slow says so", {
   ignore: NO_NAMESPACES !== undefined,
 }, async (stage) => {

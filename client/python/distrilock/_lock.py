@@ -210,6 +210,7 @@ class BaseLock:
             try:
                 return (yield from attempt())
             except LockError as error:
+                # A signal handler that calls the client can raise such an error here, to stop the application.
                 if error.code != "STORE_UNAVAILABLE" or clock.now() >= until or is_interrupt(error):
                     raise
                 yield from sleep(0.5)
@@ -246,7 +247,9 @@ class BaseLock:
             self._released()
             raise
         except LockLostError as error:
-            # The caller never received the lock, so report an outage rather than a lost lock.
+            # The caller never received the lock, so report an outage rather than a lost lock. If the session has
+            # ended, the loss stays as it is, because the client then requests the lock again in a new session.
+            # So does a loss that a signal handler has raised, which may concern another lock.
             is_outage = self._loss_reason == "store" or clock.now() >= self._session.valid_until
             if is_outage and self._session.end is None and not is_interrupt(error):
                 raise ConnectionError(str(error), "STORE_UNAVAILABLE") from error
@@ -278,14 +281,18 @@ class BaseLock:
             is_over = clock.now() >= self._until
             unconfirmed = self._session.refusal() or "the server did not confirm it in time"
             # A renewal cannot extend `max_hold`, so then a pause is not the reason.
-            pause = None if is_over and self._max_hold < math.inf else self._session.describe_pause()
+            pause = None if is_over and self._ends_at_max_hold() else self._session.describe_pause()
             causes = [self._describe_expiry(), pause] if is_over else [pause or unconfirmed]
             self._loss_text = ": ".join(filter(None, causes))
 
+    def _ends_at_max_hold(self) -> bool:
+        # The client gives a lock up early, by less than a tenth of its limit. After a pause, both limits may have
+        # passed, so this depends on the deadline and not on the current time.
+        return self._max_hold <= self._ttl or self._until - self._granted_at > 0.9 * self._max_hold
+
     def _describe_expiry(self) -> str:
         """Names the limit that has ended the lock, with its duration."""
-        # The client gives a lock up early, by less than a tenth of its limit.
-        if self._max_hold <= self._ttl or clock.now() - self._granted_at > 0.9 * self._max_hold:
+        if self._ends_at_max_hold():
             return f"its max_hold of {describe(self._max_hold)} ended"
         return f"its ttl of {describe(self._ttl)} ended"
 

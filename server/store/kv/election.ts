@@ -151,6 +151,8 @@ export class KvElection implements Election {
 
   /** Returns how long the head must be unchanged before the active daemon is replaced. */
   #takeoverDelayMs({ stored, identity }: ClusterState, active: ActiveState): number {
+    // A new installation has no daemon to wait for. Neither has one whose daemon has handed over, or no
+    // longer listens on its port.
     if (!stored || active === "gone") return 0;
     // A term cannot write on another timeline.
     if (hasIdentityChanged(stored.head, identity)) return 0;

@@ -342,7 +342,9 @@ export class KvJournal implements JournalSink {
         }
       }
       if (typeof outcome === "string" || this.#end) continue;
-      // No daemon has fenced this one, but only a new takeover can decide whether the failover was a loss.
+      // Every transaction is also conditional on the database's identity, so it fails after a failover or a
+      // restore. The head may look like ours, but the database may have lost acknowledged writes, and only a
+      // new takeover decides that. The end is not "fenced", which would make this daemon slower to take over.
       if (!outcome.succeeded && hasIdentityChanged(this.#head, outcome)) return this.#finish("unconfirmed");
       const found = outcome.found[0]?.value;
       // If the head is already `next`, an earlier attempt was applied although its response was lost.

@@ -8,7 +8,7 @@ import type { RecoveryCause } from "../../../client/protocol/messages.ts";
 import { type DatabaseIdentity, identityOf, isOtherCluster, type KvTraits } from "./calls.ts";
 import type { Head, Progress } from "./keys.ts";
 
-/** Acknowledged writes may be missing. `progress` is the furthest that the journal is known to have come. */
+/** Acknowledged writes may be missing. `progress` is the last of them that is known, or else the head. */
 export interface SuspectedLoss {
   readonly cause: RecoveryCause;
   readonly progress: Progress & Pick<Head, "writtenAtMs">;
@@ -57,15 +57,15 @@ export class Lineage {
     const hasFailedOver = head !== undefined && !isCopy && head.timeline !== identity.timeline;
     const cause = hasFailedOver ? "failover" : "rollback";
     if (acknowledged && isRolledBack(head, acknowledged)) return { cause, progress: acknowledged };
-    // A snapshot lacks the locks that were granted after it, and so may a replica. It proves nothing that
-    // this daemon has seen no later head: it may have restarted, or have been deposed in the lost part.
+    // A snapshot lacks the locks that were granted after it, and so may a replica. That counts as a loss even
+    // if this daemon has seen no later head, because it may have restarted, or been deposed in the lost part.
     const mayLackWrites = isCopy || (hasFailedOver && !this.#wasFailoverLossless(head));
     return mayLackWrites ? { cause, progress: head } : undefined;
   }
 
   /**
-   * The head must have the option too. An operator may enable it together with synchronous replication, after
-   * the writes that were lost.
+   * Both this daemon and the head must have `--postgres-lossless-failover`. An operator may enable it
+   * together with synchronous replication, after the writes that were lost.
    */
   #wasFailoverLossless(head: Head): boolean {
     const isDeclared = this.#traits.hasLosslessFailover === true && head.hasLosslessFailover === true;

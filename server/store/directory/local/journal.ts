@@ -226,7 +226,10 @@ export class LocalJournal implements Term, JournalSink {
   /** Commits all changes so far, and then releases all output so far. */
   #confirm(): void {
     const host = this.#host;
+    // This microtask can run after the term has ended, when a commit could start a compaction on closed
+    // files.
     if (this.#state !== "ended" && host?.hasChanges) host.commit();
+    // Cleared only now, so that the commit's own appends schedule no second round.
     this.#isWakeScheduled = false;
     if (!host || this.#state === "ended") return;
     assert(!host.hasChanges, "a batch carries every change that its output depends on");

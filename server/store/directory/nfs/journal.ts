@@ -89,7 +89,7 @@ export class NfsJournal implements Term, JournalSink {
   #confirmedMs: number;
   /** Whether the watchdog's previous tick found the confirmation overdue. See {@link #watch}. */
   #wasOverdue = false;
-  /** Why the last write has failed, until one succeeds. */
+  /** Why a step of the journal has failed, until its retry succeeds. */
   #failure: string | undefined;
   #isBatchRequested = false;
   /** Ends the loop's wait for work. */

@@ -120,9 +120,11 @@ final class SessionLock implements HeldLock {
 
   /** Names the limit that has ended the lock, with its duration. */
   String describeExpiry() {
-    // The margins for the two limits are alike, and each is below a tenth of its limit.
+    // The margins for the two limits are alike, and each is below a tenth of its limit. After a
+    // pause, both limits may have passed, so this depends on the deadline and not on the time.
     long maxHoldMs = request.lifetimeMs("maxHold");
-    if (maxHoldMs <= ttlMs || granted.elapsedMs() > maxHoldMs / 10 * 9) {
+    boolean isNearMaxHold = deadline != null && granted.plus(maxHoldMs / 10 * 9).isBefore(deadline);
+    if (maxHoldMs <= ttlMs || isNearMaxHold) {
       return "its maximum hold of " + Moment.describe(request.requestedMs("maxHold")) + " ended";
     }
     return "its "
