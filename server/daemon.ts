@@ -140,7 +140,7 @@ export class Daemon {
     // Bind the ports before joining a cluster, so that a daemon that cannot start causes no failover.
     const ports = this.#ports = new Ports(config, log);
     for (const port of ports.numbers) context.tunePort(port);
-    await poll.open().catch((error) => log.warn("daemon.io_poll_failed", { error }));
+    await poll.open().catch((error) => log.warn("server.io_poll_failed", { error }));
     const joining = this.#directory?.join(context, handOver) ?? joinCluster?.(context, this.#libc);
     assert(joining, "joinCluster is provided when a database is configured");
     const cluster = this.#cluster = await joining;
@@ -208,10 +208,10 @@ export class Daemon {
 
   async #stop(): Promise<void> {
     const { log } = this.#context;
-    log.info("daemon.stopping", { sessions: this.#service.sessionCount, locks: this.#service.lockCount });
+    log.info("server.stopping", { sessions: this.#service.sessionCount, locks: this.#service.lockCount });
     await this.#close();
     this.#libc?.[Symbol.dispose]();
-    log.info("daemon.stopped");
+    log.info("server.stopped");
     this.#stopCompleted.resolve();
   }
 
@@ -228,7 +228,7 @@ export class Daemon {
   #logReady(): void {
     const { config, config: { etcd, etcdPrefix, noLockFiles }, directory, log } = this.#context;
     const { limits: { connectionsMax, lockFilesMax, locksMax }, explanations } = this.#fitted;
-    log.info("daemon.ready", {
+    log.info("server.ready", {
       tcp: formatAddress(this.addresses.tcp),
       http: formatAddress(this.addresses.http),
       ...locationOf(config),
@@ -289,11 +289,11 @@ export class Reloads {
       try {
         await reload();
         this.counts.ok++;
-        log.info("daemon.reloaded", { part });
+        log.info("server.reloaded", { part });
         audit.record("config.reload", { part, ok: true });
       } catch (error) {
         this.counts.failed++;
-        log.error("daemon.reload_failed", { part, error });
+        log.error("server.reload_failed", { part, error });
         audit.record("config.reload", { part, ok: false });
       }
     }

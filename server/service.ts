@@ -333,10 +333,10 @@ export class Service {
       const store = new Store({ ...parts, clock, limits, persistence, openLockFiles });
       parts.resources.defer(() => store.close());
       const secrets = store.map<string>("secrets");
-      if (!secrets.has("lock-keys")) secrets.set("lock-keys", randomString(KEY_SECRET_BYTES));
+      if (!secrets.has("lease-keys")) secrets.set("lease-keys", randomString(KEY_SECRET_BYTES));
       return {
         store,
-        keySecret: Buffer.from(secrets.get("lock-keys")!),
+        keySecret: Buffer.from(secrets.get("lease-keys")!),
         replication: term,
         daemons: { ownId: daemonId, isRunning: term.isRunning },
         ...standbys,
@@ -466,7 +466,7 @@ export class Service {
       });
       const ending = [...this.#sessions.all()].filter((session) => !drain.spares(session));
       const locks = ending.reduce((sum, { locks }) => sum + locks.lockCount, 0);
-      log.info("daemon.draining", { sessions: ending.length, locks, drainTimeoutMs });
+      log.info("server.draining", { sessions: ending.length, locks, drainTimeoutMs });
     } else if (this.#state.name === "draining" && isFinal) {
       this.#batch(() => drain.begin(drain.remainingMs()!, { isFinal }));
     }

@@ -272,7 +272,7 @@ function topTable(names: readonly NameRanking[], options: TableOptions): string 
     WAITED: elapsedText(row.waited),
     "LONGEST WAIT": elapsedText(row.longestWait),
     GRANTS: String(row.grants),
-    "NOT GRANTED": String(row.failed),
+    "NOT GRANTED": String(row.notGranted),
     LOSSES: String(row.losses),
     "LONGEST HOLD": elapsedText(row.longestHold),
   }));

@@ -404,7 +404,7 @@ export interface NameRanking {
   readonly longestWait: number;
   readonly grants: number;
   /** The number of requests that ended without a grant. */
-  readonly failed: number;
+  readonly notGranted: number;
   /** The number of holders that lost their lock. */
   readonly losses: number;
   readonly longestHold: number;

@@ -25,6 +25,7 @@ export const HISTORY_OUTCOMES = {
   "timed-out": "timed out",
   "deadlock": "deadlock",
   "cancelled": "cancelled",
+  "superseded": "superseded by a newer request",
   "replaced": "replaced",
   "failed": "failed",
 } as const;

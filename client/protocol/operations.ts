@@ -693,7 +693,7 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     waited: "ms",
     longestWait: "ms",
     grants: "count",
-    failed: "count",
+    notGranted: "count",
     losses: "count",
     longestHold: "ms",
   },

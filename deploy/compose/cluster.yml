@@ -1,8 +1,8 @@
-# Three daemons with managed etcd, and Prometheus and Grafana. Start them, and the first time create the cluster:
+# Three servers with managed etcd, and Prometheus and Grafana. Start them, and the first time create the cluster:
 #   docker compose -f deploy/compose/cluster.yml up --build --detach
 #   docker compose -f deploy/compose/cluster.yml exec distrilock1 distrilock cluster bootstrap
-# Give clients all three addresses. The cluster tolerates the loss of any one daemon.
-# This single-host setup is for evaluation. In production, run a daemon on each of three hosts.
+# Give clients all three addresses. The cluster tolerates the loss of any one server.
+# This single-host setup is for evaluation. In production, run a server on each of three hosts.
 name: distrilock-cluster
 
 # The store's options are variables, so that "distrilock cluster" sees them too.
@@ -10,7 +10,7 @@ x-environment: &environment
   DISTRILOCK_ETCD_MANAGED: distrilock1,distrilock2,distrilock3
   DISTRILOCK_INSECURE: "true"
 
-x-daemon: &daemon
+x-server: &server
   image: registry.invalid/owner/distrilock:0.1.0
   build:
     context: ../..
@@ -28,7 +28,7 @@ x-daemon: &daemon
 
 services:
   distrilock1:
-    <<: *daemon
+    <<: *server
     hostname: distrilock1
     environment:
       <<: *environment
@@ -36,7 +36,7 @@ services:
     volumes: ["distrilock1:/var/lib/distrilock"]
     ports: ["127.0.0.1:13123:13123", "127.0.0.1:13124:13124"]
   distrilock2:
-    <<: *daemon
+    <<: *server
     hostname: distrilock2
     environment:
       <<: *environment
@@ -44,7 +44,7 @@ services:
     volumes: ["distrilock2:/var/lib/distrilock"]
     ports: ["127.0.0.1:23123:13123", "127.0.0.1:23124:13124"]
   distrilock3:
-    <<: *daemon
+    <<: *server
     hostname: distrilock3
     environment:
       <<: *environment

@@ -1,10 +1,10 @@
-# Two daemons on PostgreSQL. They need no volumes:
+# Two servers on PostgreSQL. They need no volumes:
 #   docker compose -f deploy/compose/postgres.yml up --build --detach
-# Give clients both addresses. Locks survive the loss of either daemon, and a restart of the database.
+# Give clients both addresses. Locks survive the loss of either server, and a restart of the database.
 # This single-host setup is for evaluation. For production, see docs/deployment/postgres.md.
 name: distrilock-postgres
 
-x-daemon: &daemon
+x-server: &server
   image: registry.invalid/owner/distrilock:0.1.0
   build:
     context: ../..
@@ -26,11 +26,11 @@ x-daemon: &daemon
 
 services:
   distrilock1:
-    <<: *daemon
+    <<: *server
     hostname: distrilock1
     ports: ["127.0.0.1:13123:13123", "127.0.0.1:13124:13124"]
   distrilock2:
-    <<: *daemon
+    <<: *server
     hostname: distrilock2
     ports: ["127.0.0.1:23123:13123", "127.0.0.1:23124:13124"]
 

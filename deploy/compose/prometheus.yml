@@ -1,4 +1,4 @@
-# Prometheus configuration for the daemons in cluster.yml.
+# Prometheus configuration for the servers in cluster.yml.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

@@ -1,4 +1,4 @@
-# One daemon with its directory in a volume: docker compose -f deploy/compose/single.yml up --build
+# One server with its directory in a volume: docker compose -f deploy/compose/single.yml up --build
 # The ports are published on localhost only. Before exposing them, enable access keys and TLS: make the files
 # readable by user 13123, mount them (volumes: ["./secrets:/run/secrets:ro"]), and replace --insecure with
 #   "--access-keys", "/run/secrets/access-keys", "--tls-cert", "/run/secrets/cert.pem", "--tls-key", "/run/secrets/key.pem"

@@ -53,7 +53,7 @@ export class Fixture implements AsyncDisposable {
     ], "stderr");
     for (;;) {
       const { event, tcp } = JSON.parse(await subprocess.nextLine());
-      if (event === "daemon.ready") return { ...subprocess, url: `distrilock://${tcp}` };
+      if (event === "server.ready") return { ...subprocess, url: `distrilock://${tcp}` };
     }
   }
 

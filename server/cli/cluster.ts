@@ -28,7 +28,7 @@ const TIMEOUT_MS = 120_000;
 const RETRY_MS = 20_000;
 const POLL_MS = 250;
 /** The environment files of the systemd unit. The second overrides the first. */
-const UNIT_FILES = ["/etc/distrilock/init.env", "/etc/distrilock/daemon.env"];
+const UNIT_FILES = ["/etc/distrilock/init.env", "/etc/distrilock/server.env"];
 
 const RECOVERY_RISKS = `This makes this server the only member of the cluster, and cannot be undone.
 

@@ -25,7 +25,7 @@ async function run(flags: readonly string[]): Promise<void> {
   const config = { ...readConfig(flags, () => undefined, () => ""), address: null, httpAddress: null };
   const log = openLog(pathOf(config.directory, "helper.log"));
   const onBroken = (error: unknown) => {
-    log.error("daemon.fatal_error", { error });
+    log.error("server.fatal_error", { error });
     Deno.exit(1);
   };
   const standbyJoined = Promise.withResolvers<void>();

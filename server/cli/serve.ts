@@ -80,11 +80,11 @@ export async function serve(
       ? terminalLog(config, write)
       : createLog({ level: config.logLevel, write, clock: SYSTEM_CLOCK });
     const onBroken = (error: unknown) => {
-      log.error("daemon.fatal_error", { error });
+      log.error("server.fatal_error", { error });
       Deno.exit(EXIT_INTERNAL_ERROR);
     };
     const warning = checkDenoVersion();
-    if (warning) log.warn("daemon.old_runtime", { warning });
+    if (warning) log.warn("server.old_runtime", { warning });
     warnOfExposedSecrets(argv, log);
     const member = await startMember(config, { libc, log, onBroken });
     const audit = openAudit(config, { log, write, libc });
@@ -100,7 +100,7 @@ export async function serve(
       tracing,
       onBroken,
     });
-    audit.record("daemon.start", { version: SOFTWARE_VERSION, pid: Deno.pid });
+    audit.record("server.start", { version: SOFTWARE_VERSION, pid: Deno.pid });
     const notify = systemdNotifier(libc, log);
     reloadOnChange(daemon, watches).catch(onBroken);
     member?.reportWhenServing(() => daemon.canServe).catch(onBroken);
@@ -109,8 +109,8 @@ export async function serve(
     signals.stop = (signal) => {
       const now = SYSTEM_CLOCK.now();
       notify("STOPPING=1");
-      log.info("daemon.signal", { signal });
-      audit.record("daemon.signal", { signal });
+      log.info("server.signal", { signal });
+      audit.record("server.signal", { signal });
       if (stoppingMs !== undefined) {
         // Both a shell and its terminal may send SIGHUP when they are closed.
         if (signal === "SIGHUP" || now < stoppingMs + SAME_SIGNAL_MS) return;
@@ -122,7 +122,7 @@ export async function serve(
     // Resolves after a signal or an administrator's drain request.
     await daemon.stopped;
     await member?.stop();
-    audit.record("daemon.stop", { pid: Deno.pid });
+    audit.record("server.stop", { pid: Deno.pid });
     await audit.close?.();
     return EXIT_CODES.ok;
   });
@@ -292,12 +292,12 @@ function terminalLog(config: Config, writeLine: (line: string) => void): Log {
 }
 
 function formatInfo(event: string, fields: LogFields, { tlsCert }: Config): string {
-  if (event === "daemon.draining" && fields.locks) {
+  if (event === "server.draining" && fields.locks) {
     const timeout = durationText(Number(fields.drainTimeoutMs));
     const locks = fields.locks === 1 ? "1 lock is" : `${fields.locks} locks are`;
     return `Waiting up to ${timeout} until ${locks} released. Press Ctrl-C again to stop now.`;
   }
-  if (event !== "daemon.ready") return "";
+  if (event !== "server.ready") return "";
   const { tcp, http, directory, etcd, postgres } = fields;
   const secure = tlsCert === null ? "" : "s";
   const at = tcp === null ? `ws${secure}://${http}` : `distrilock${secure}://${tcp}`;

@@ -365,7 +365,7 @@ export class ClusterNode {
     if (this.#isAlone) await finished;
     const end = term && await within(term.release(), STOP_TIMEOUT_MS);
     if (term && end === undefined) {
-      this.#context.log.warn("daemon.stop_incomplete", { waitedMs: STOP_TIMEOUT_MS });
+      this.#context.log.warn("server.stop_incomplete", { waitedMs: STOP_TIMEOUT_MS });
       term.close();
     }
     await finished;

@@ -89,7 +89,7 @@ const RANKING_COLUMNS = `
   max(0, coalesce(max(min(coalesce(granted, ended), :now) - requested) FILTER (WHERE waiting_since), 0))
     AS longestWait,
   count(*) FILTER (WHERE counts_as = ${COUNTS_AS.grant} AND granted BETWEEN :since AND :until) AS grants,
-  count(*) FILTER (WHERE counts_as = ${COUNTS_AS.refusal} AND ended <= :until) AS failed,
+  count(*) FILTER (WHERE counts_as = ${COUNTS_AS.refusal} AND ended <= :until) AS notGranted,
   count(*) FILTER (WHERE is_loss AND ended <= :until) AS losses,
   max(0, coalesce(max(min(ended, :now) - granted), 0)) AS longestHold
 `;
@@ -338,7 +338,7 @@ export class HistoryDatabase {
     const { now, name } = query;
     const groups = name === "*"
       ? "name_group, kind"
-      : `name_group, kind, entries.name ORDER BY waited DESC, losses DESC, failed DESC, grants DESC
+      : `name_group, kind, entries.name ORDER BY waited DESC, losses DESC, notGranted DESC, grants DESC
         LIMIT ${RANKED_NAMES_MAX}`;
     const rows = this.#prepare(
       `SELECT iif(min(name) = max(name), escape_name(name), name_group) AS name, kind, ${RANKING_COLUMNS}

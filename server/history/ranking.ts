@@ -60,7 +60,7 @@ export class Ranking {
   rows(): NameRanking[] {
     if (this.#isGrouped) this.#collapse();
     return [...this.#rows.values()].sort((a, b) =>
-      b.waited - a.waited || b.losses - a.losses || b.failed - a.failed || b.grants - a.grants
+      b.waited - a.waited || b.losses - a.losses || b.notGranted - a.notGranted || b.grants - a.grants
     );
   }
 
@@ -74,7 +74,7 @@ export class Ranking {
       waited: known.waited + row.waited,
       longestWait: Math.max(known.longestWait, row.longestWait),
       grants: known.grants + row.grants,
-      failed: known.failed + row.failed,
+      notGranted: known.notGranted + row.notGranted,
       losses: known.losses + row.losses,
       longestHold: Math.max(known.longestHold, row.longestHold),
     });

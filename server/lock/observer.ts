@@ -99,7 +99,7 @@ const ENDINGS: Partial<Record<Fault["code"], Ending>> = {
   BUSY: { outcome: "busy" },
   TIMEOUT: { outcome: "timed-out" },
   DEADLOCK: { outcome: "deadlock" },
-  SUPERSEDED: { outcome: "replaced", why: "superseded by a newer request" },
+  SUPERSEDED: { outcome: "superseded" },
   CANCELLED,
   DRAINING: SERVER_STOPPED,
 };

@@ -200,7 +200,7 @@ export class Responder {
     else this.publish(reason === "broken" ? "broken" : "lost", request, why ?? reason);
   }
 
-  /** Publishes a `abandoned` event, provided that watches have seen the request waiting. */
+  /** Publishes an `abandoned` event, provided that watches have seen the request waiting. */
   abandoned(request: LockRequest, reason?: string): void {
     if (request.hasWaited) this.publish("abandoned", request, reason);
   }

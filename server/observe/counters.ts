@@ -50,7 +50,7 @@ const RESULT_OF_OUTCOME: Readonly<Partial<Record<Ending["outcome"], Result>>> = 
   "timed-out": "timeout",
   "busy": "busy",
   "cancelled": "cancelled",
-  "replaced": "superseded",
+  "superseded": "superseded",
   "deadlock": "deadlock",
   "server-stopped": "draining",
 };

@@ -153,7 +153,7 @@ export const METRICS: readonly Metric[] = [
     read: ({ build }) => [{ labels: { ...build }, value: 1 }],
   },
   gauge("ready", "1 if /readyz passes.", ({ ready }) => Number(ready())),
-  gauge("draining", "1 if the daemon is shutting down.", ({ sessions }) => Number(sessions.drain.hasBegun)),
+  gauge("draining", "1 if the server is shutting down.", ({ sessions }) => Number(sessions.drain.hasBegun)),
   gauge(
     "store_available",
     "1 if the store is available.",
@@ -380,7 +380,7 @@ export const METRICS: readonly Metric[] = [
   counters(
     "job_runs_total",
     "outcome",
-    "Runs recorded by this daemon: succeeded, failed, interrupted, timed-out or died.",
+    "Runs recorded by this server: succeeded, failed, interrupted, timed-out or died.",
     ({ jobRuns }) => jobRuns,
   ),
   counters(

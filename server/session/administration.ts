@@ -123,7 +123,7 @@ export class Administration {
   /** Drains the daemon that the caller is connected to. Returns the milliseconds left until the deadline. */
   drain(caller: Caller): number {
     const { sessions, drain, drainTimeoutMs } = this.#options;
-    sessions.audit("daemon.drain", auditFields(caller));
+    sessions.audit("server.drain", auditFields(caller));
     const { forwarding } = caller;
     if (forwarding) forwarding.standby.requestDrain();
     else drain();

@@ -443,7 +443,7 @@ export class Sessions {
       if (ended === undefined) continue;
       // The subject has another valid key, as in a rotation, and the client keeps its locks if it resumes
       // with that. A proxy resumes with its client's old key, is refused, and then disconnects that client.
-      // The session of a lease key gets here only if it is idle, and simply ends.
+      // The session of a lease key cannot be resumed, and ends.
       if (!session.isConnectionless && graceMs > 0 && access.isReplaced) {
         if (listener) session.detach(listener);
         listener?.disconnect();

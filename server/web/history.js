@@ -402,7 +402,7 @@ function nameCell(text, pattern, kind) {
 }
 
 /** @param {NameRanking} row */
-function topRow({ name, kind, waited, longestWait, grants, failed, losses, longestHold }) {
+function topRow({ name, kind, waited, longestWait, grants, notGranted, losses, longestHold }) {
   const cell = (/** @type {string} */ text, isBad = false) => element("td", { class: isBad && "bad" }, text);
   return element(
     "tr",
@@ -411,7 +411,7 @@ function topRow({ name, kind, waited, longestWait, grants, failed, losses, longe
     cell(elapsed(waited)),
     cell(elapsed(longestWait)),
     cell(formatCount(grants)),
-    cell(formatCount(failed)),
+    cell(formatCount(notGranted)),
     cell(formatCount(losses), losses > 0),
     cell(elapsed(longestHold)),
   );

@@ -28,6 +28,7 @@ const OUTCOMES = {
   "timed-out": "timed out",
   "deadlock": "deadlock",
   "cancelled": "cancelled",
+  "superseded": "superseded by a newer request",
   "replaced": "replaced",
   "failed": "failed",
 };
@@ -40,6 +41,7 @@ const HARMLESS = [
   "elapsed",
   "busy",
   "cancelled",
+  "superseded",
   "replaced",
 ];
 /** A test keeps these equal to the protocol's `LOSS_OUTCOMES`. */

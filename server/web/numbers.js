@@ -18,7 +18,7 @@ const MINUTE_MS = 60_000;
 export class Numbers {
   #held = new NumberRow("held", "Locks held");
   #waiting = new NumberRow("waiting", "Waiting");
-  #grants = new NumberRow("grants", "Granted per minute");
+  #grants = new NumberRow("grants", "Grants/min");
 
   constructor() {
     byId("numbers", HTMLElement).append(this.#held.element, this.#waiting.element, this.#grants.element);

@@ -137,7 +137,8 @@ export class Testbed extends AsyncDisposableStack {
   async daemon({ root }: Build, flags: string[], port = freePorts(1)[0]!): Promise<Server & AsyncDisposable> {
     const addresses = ["--address", `127.0.0.1:${port}`, "--http-address", "127.0.0.1:0"];
     const args = ["run", "-A", `--config=${root}/deno.json`, `${root}/server/main.ts`, "--log-level", "info"];
-    const options = { ready: /daemon\.ready/, signal: "SIGKILL", limitMs: 120_000 } as const;
+    // With `--against`, this may be an earlier commit's daemon, whose event has another prefix.
+    const options = { ready: /\.ready"/, signal: "SIGKILL", limitMs: 120_000 } as const;
     const daemon = this.use(await startServer(Deno.execPath(), [...args, ...addresses, ...flags], options));
     return { ...daemon, port, pids: [daemon.pid] };
   }

@@ -104,6 +104,15 @@ test("[P-130] each way of losing a lock has its own outcome, and is logged", asy
   deepEqual(await summary(bob, { client: "bob" }), ["broken EX broken", "kicked EX kicked"]);
 });
 
+test("[P-130] [P-111] a superseded wait is recorded as such", async ({ alice, bob }) => {
+  await alice.acquire("deploy");
+  const first = bob.acquire("deploy", { supersede: true }).catch((error) => error.code);
+  await bob.acquire("deploy", { supersede: true, wait: "50ms" }).catch(() => {});
+  equal(await first, "SUPERSEDED");
+  const { entries } = await bob.history();
+  deepEqual(entries.map(({ outcome }) => outcome).sort(), ["held", "superseded", "timed-out"]);
+});
+
 test("[P-130] failed waits are recorded with their blocker", async ({ alice, bob }) => {
   await alice.acquire("a", { owner: "task" });
   equal(await bob.tryAcquire("a"), null);
@@ -163,7 +172,7 @@ test("[P-132] top groups names, and ranks the members of a group", async ({ alic
   await rejects(bob.acquire("order/2", { wait: 300 }));
   await bob.break("order/2", { token, reason: "stuck" });
   const { names } = await bob.top();
-  deepEqual(names.map(({ name, grants, failed, losses }) => [name, grants, failed, losses]), [[
+  deepEqual(names.map(({ name, grants, notGranted, losses }) => [name, grants, notGranted, losses]), [[
     "order/*",
     2,
     1,
@@ -272,8 +281,8 @@ test("[P-155] a leader with a standby is no contention, and its resignation is n
   stop.abort();
   await Promise.all(campaigns);
 
-  const [{ kind, waited, failed, losses }] = (await alice.top()).names as [NameRanking];
-  deepEqual([kind, waited, failed, losses], ["leader", 0, 0, 0]);
+  const [{ kind, waited, notGranted, losses }] = (await alice.top()).names as [NameRanking];
+  deepEqual([kind, waited, notGranted, losses], ["leader", 0, 0, 0]);
 });
 
 test("[P-130] a job's hold ends as its run did", async ({ alice }) => {

@@ -51,7 +51,7 @@ export async function deployPostgres(): Promise<Deployment> {
     async useAsynchronousReplication() {
       for (const host of hosts) {
         await host.must(
-          "rm /etc/distrilock/daemon.env; systemctl reset-failed; systemctl restart distrilock",
+          "rm /etc/distrilock/server.env; systemctl reset-failed; systemctl restart distrilock",
         );
       }
       await pair.primary.configure({ synchronous_standby_names: "" });

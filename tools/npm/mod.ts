@@ -50,7 +50,7 @@ function readAddresses(log: Readable): Promise<{ readonly tcp: string; readonly 
     let output = "";
     log.setEncoding("utf8").on("data", function onData(text: string) {
       output += text;
-      const [ready] = /^\{.*"daemon\.ready".*\n/m.exec(output) ?? [];
+      const [ready] = /^\{.*"server\.ready".*\n/m.exec(output) ?? [];
       if (ready === undefined) return;
       log.off("data", onData).resume();
       resolve(JSON.parse(ready));

@@ -187,7 +187,7 @@ function errnoOf(error: unknown): number {
 }
 
 const SLEEPER = new Int32Array(new SharedArrayBuffer(4));
-const CHOWN_ADVICE = "make the daemon's user its owner";
+const CHOWN_ADVICE = "make the server's user its owner";
 const PERMISSION_ADVICE =
   `${CHOWN_ADVICE}: chown -R USER DIRECTORY/ && chmod u+rwx DIRECTORY; if a group shares it: usermod -aG GROUP USER`;
 const PATH_ADVICE = "pass a valid directory to --directory";
@@ -657,7 +657,7 @@ function assessOwners(
   const forbidden = first === undefined
     ? undefined
     : owners[REQUIRED_PATHS.includes(first) ? "fail" : "warn"](
-      `the daemon's user or group cannot open some files, such as ${first} (${inaccessible.length} in total): wrong owner or mode`,
+      `the server's user or group cannot open some files, such as ${first} (${inaccessible.length} in total): wrong owner or mode`,
       worldWritableAdvice ?? ownerAdvice,
     );
   return [

@@ -58,7 +58,7 @@ export async function checkAccess(
   const results = trial.verdict === "fail" ? [trial] : [trial, await checkCompaction(calls, range)];
   if (calls.isUserIgnored) {
     const text = "authentication is disabled in etcd, so --etcd-user has no effect";
-    results.push(findings("user").warn(text, "set --etcd-user on all daemons, then run etcdctl auth enable"));
+    results.push(findings("user").warn(text, "set --etcd-user on all servers, then run etcdctl auth enable"));
   }
   return results;
 }

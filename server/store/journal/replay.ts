@@ -65,9 +65,12 @@ export class Replay {
     for (const { token } of request?.entries ?? []) this.highestToken = Math.max(this.highestToken, token);
     const isOrphan = this.#isSalvage && (!this.sessions.has(id) || this.#standIns.has(id));
     if (isOrphan && request) {
-      // Without a TTL, a lock lasts only as long as its session's grace period, which the pause covers.
-      if (request.ttlMs === null) return;
-      this.#adoptOrphan(id, request.ttlMs, request.sinceMs);
+      const ttlMs = request.ttlMs ?? request.command.atLeastMs;
+      // Any other lock lasts only for its session's grace period. That is unknown, so only the pause covers
+      // it.
+      if (!ttlMs) return;
+      request = { ...request, ttlMs };
+      this.#adoptOrphan(id, ttlMs, request.sinceMs);
     }
     const session = this.sessions.get(id);
     if (!session) return;
@@ -77,11 +80,13 @@ export class Replay {
   }
 
   /**
-   * Makes up a session for a lock with a TTL whose session record was in the damaged part of the journal.
+   * Makes up a session for a lock with a TTL or a minimum hold, whose session record was in the damaged part
+   * of the journal.
    *
    * A replay normally ignores such a lock. But it may be a lease, whose holder can rely on it for days
    * without any connection. The recovery pause lasts about a minute, after which the name would be granted to
-   * a second holder. As a lease of this stand-in session, the lock reserves its names for its TTL.
+   * a second holder. As a lease of this stand-in session, the lock reserves its names for its TTL, or else
+   * for its minimum hold.
    */
   #adoptOrphan(id: string, ttlMs: number, sinceMs: number): void {
     this.apply([id, null, { graceMs: ttlMs, isConnectionless: true, sinceMs }]);

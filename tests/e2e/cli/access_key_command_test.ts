@@ -39,7 +39,7 @@ Deno.test("a daemon accepts generated access keys at startup and after SIGHUP", 
   daemon.kill("SIGHUP");
   await eventually(
     "the daemon reloads the access keys",
-    () => daemon.log.some(({ event }) => event === "daemon.reloaded"),
+    () => daemon.log.some(({ event }) => event === "server.reloaded"),
   );
   await using bob = await connect(daemon.url, { accessKey: accessKeyOf(second) });
   equal(await bob.tryAcquire("a/1"), null);

@@ -8,7 +8,7 @@ import { eventually } from "../../support/eventually.ts";
 async function serve(options: StartOptions) {
   const flags = ["--no-lock-files", "--address=127.0.0.1:0", "--http-address=off"];
   const daemon = startCommand("", ["serve", ...flags], options);
-  const readyLine = () => /^.*"daemon\.ready".*\n/m.exec(daemon.errors)?.[0];
+  const readyLine = () => /^.*"server\.ready".*\n/m.exec(daemon.errors)?.[0];
   await eventually("the daemon is ready", () => readyLine() !== undefined);
   const { tcp, directory } = JSON.parse(readyLine()!);
   return Object.assign(daemon, { url: `distrilock://${tcp}`, directory });

@@ -273,7 +273,7 @@ Deno.test("root detects files that the directory's group cannot access", {
   Deno.writeTextFileSync(`${path}/old.lck`, "", { mode: 0o600 });
   match(
     (await diagnoseAndFix(path, "owners")).text,
-    /^the daemon's user or group cannot open some files, such as old\.lck \(1 in total\)/,
+    /^the server's user or group cannot open some files, such as old\.lck \(1 in total\)/,
   );
   deepEqual(await findingsAsNobody(path), []);
 });

@@ -120,7 +120,7 @@ for (const [kind, expected] of [["TCP", 463], ["WebSocket", 154]] as const) {
   Deno.test(`[P-61] [I-11] ${kind} connections leave the descriptors for lock files and standbys`, async () => {
     const flags = ["--connections-per-address-max=10000"];
     await using daemon = await startDaemonProcess({ ...withOpenFiles(1_024), flags });
-    match(String(daemon.log.find(({ event }) => event === "daemon.ready")!.loweredLimits), ADVICE);
+    match(String(daemon.log.find(({ event }) => event === "server.ready")!.loweredLimits), ADVICE);
     await using client = await connect(daemon.url);
     using stack = new DisposableStack();
     const { count, response } = await fill(() => KINDS[kind](daemon), stack);
@@ -209,7 +209,7 @@ Deno.test("[P-61] a limit that is lowered to fit the memory says so, at startup 
   Deno.writeTextFileSync(meminfo, "MemTotal: 8192 kB\n");
   const through = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" /proc/meminfo && exec "$@"', meminfo];
   await using daemon = await startDaemonProcess({ through });
-  match(String(daemon.log.find(({ event }) => event === "daemon.ready")!.loweredLimits), /8 MB of memory/);
+  match(String(daemon.log.find(({ event }) => event === "server.ready")!.loweredLimits), /8 MB of memory/);
   using stack = new DisposableStack();
   const { response } = await fill(() => KINDS.TCP(daemon), stack);
   match(

@@ -82,7 +82,7 @@ for (const signal of ["SIGTERM", "SIGKILL"] as const) {
     }
 
     standby.kill("SIGTERM");
-    await eventually("it drains", () => standby.log.some(({ event }) => event === "daemon.draining"));
+    await eventually("it drains", () => standby.log.some(({ event }) => event === "server.draining"));
     match(await idle.request("acquire", "late"), /^internal error: DRAINING/);
     for (const name of ["gob", "json"]) equal(await idle.request("release", name), "success");
     equal(await idle.receive(), "closed");

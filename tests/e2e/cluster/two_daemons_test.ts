@@ -193,13 +193,13 @@ testWithFixture(
     const lock = await clientOfA.acquire("job");
     for (const count of [1, 2]) {
       a.kill("SIGTERM");
-      await eventually(`signal ${count} arrived`, () => countOf(a, "daemon.signal") === count);
+      await eventually(`signal ${count} arrived`, () => countOf(a, "server.signal") === count);
       if (count === 2) break;
       await pause(SAME_SIGNAL_MS);
       equal(lock.held, true);
     }
     equal((await within("the daemon exits", a.status)).code, 0);
-    equal(countOf(a, "daemon.stopped"), 0);
+    equal(countOf(a, "server.stopped"), 0);
     await clientOfA.closed;
     equal(lock.held, false);
     ok((await within("the lock is granted", clientOfB.acquire("job"))).token > lock.token);
@@ -210,11 +210,11 @@ testWithFixture("two simultaneous signals, as from a wrapper, count as one", asy
   const lock = await clientOfA.acquire("job");
   // Use different signals, because the kernel would coalesce identical ones.
   for (const signal of ["SIGSTOP", "SIGINT", "SIGTERM", "SIGCONT"] as const) a.kill(signal);
-  await eventually("the daemon logs both signals", () => countOf(a, "daemon.signal") === 2);
+  await eventually("the daemon logs both signals", () => countOf(a, "server.signal") === 2);
   equal(await lock.verify(), true);
   await lock.release();
   equal((await within("the daemon exits", a.status)).code, 0);
-  await eventually("the daemon logs a clean stop", () => countOf(a, "daemon.stopped") === 1);
+  await eventually("the daemon logs a clean stop", () => countOf(a, "server.stopped") === 1);
 });
 
 /** How often a daemon logged an event. */

@@ -146,7 +146,7 @@ Deno.test("[smoke:binary] the compiled binary contains both daemon and client", 
     const { code, output, errors } = await host.run(program, ["lock", "job", "--", "sh", "-c", script], env);
     equal(code, 7, errors);
     match(output, /^job EX [1-9]\d*\n$/);
-    equal(daemon.log.includes('"daemon.old_runtime"'), !await canFetchDenort(), daemon.log);
+    equal(daemon.log.includes('"server.old_runtime"'), !await canFetchDenort(), daemon.log);
   });
 
   await test.step("serves the web UI, its assets and metrics", async () => {

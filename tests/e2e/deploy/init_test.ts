@@ -284,10 +284,10 @@ Deno.test("[P-84] a server loads changed keys and certificates without a signal,
   const lock = await admin.acquire("invoice/1");
 
   await init(path, "--renew", "--clients=billing", "--allow=acquire:invoice/*");
-  await logged("daemon.reloaded", "tls");
-  await logged("daemon.reloaded", "access-keys");
+  await logged("server.reloaded", "tls");
+  await logged("server.reloaded", "access-keys");
   Deno.writeTextFileSync(`${path}/access-keys`, "damaged\n");
-  await logged("daemon.reload_failed", "access-keys");
+  await logged("server.reload_failed", "access-keys");
   await using billing = await connectAs("billing");
   equal(await billing.tryAcquire("invoice/1"), null);
   await rejects(billing.acquire("other"), { code: "DENIED" });

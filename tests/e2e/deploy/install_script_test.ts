@@ -69,7 +69,7 @@ Deno.test(
     const log = () => machines.must("ssh root@lock1 journalctl -u distrilock");
     await eventually("the daemon reloads", async () => /tls\.loaded[^]*tls\.loaded/.test(await log()));
     await machines.must("ssh root@lock1 systemctl stop distrilock");
-    match(await machines.must("ssh root@lock1 cat /var/log/distrilock/audit.jsonl"), /daemon\.stop/);
+    match(await machines.must("ssh root@lock1 cat /var/log/distrilock/audit.jsonl"), /server\.stop/);
     equal(await machines.must("ssh root@lock1 systemctl show -P Result distrilock"), "success\n");
   },
 );

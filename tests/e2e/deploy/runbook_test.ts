@@ -29,7 +29,7 @@ Deno.test({
     const lock = await lab.use(await connect(servers, options)).acquire("deploy");
 
     await test.step("diagnosis", async () => {
-      match(await run(runbookBlock("Start here")), /^health +healthy$[^]*\[\+\]member ok[^]*daemon\.ready/m);
+      match(await run(runbookBlock("Start here")), /^health +healthy$[^]*\[\+\]member ok[^]*server\.ready/m);
       match(await run(runbookBlock("The store is unavailable")), /3 members respond/);
     });
 

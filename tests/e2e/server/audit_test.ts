@@ -52,7 +52,7 @@ Deno.test("the audit log records every break, kick, drain and reload, across rot
   raw.close();
   const [start, requested, broken, again, ...before] = events(`${path}.1`);
   deepEqual([start?.event, requested?.event, requested?.name, requested?.reason, before], [
-    "daemon.start",
+    "server.start",
     "lock.break",
     "a",
     "test",
@@ -62,7 +62,7 @@ Deno.test("the audit log records every break, kick, drain and reload, across rot
   deepEqual([event, session, request], ["lock.broken", requested?.session, requested?.request]);
   deepEqual(holders.map(({ client, token }) => [client?.name, token]), [["holder", lock.token]]);
   deepEqual([again?.event, again?.reason], ["lock.break", "again"]);
-  deepEqual(events(path).map(({ event }) => event), ["config.reload", "daemon.drain", "daemon.stop"]);
+  deepEqual(events(path).map(({ event }) => event), ["config.reload", "server.drain", "server.stop"]);
   deepEqual(daemon.log.filter(({ event }) => event.startsWith("audit.")), []);
 });
 
@@ -72,10 +72,10 @@ Deno.test("without an audit file, audit records go to the main log", async () =>
   equal((await daemon.status).code, 0);
   await eventually(
     "the stop is audited",
-    () => daemon.log.some(({ event }) => event === "audit.daemon.stop"),
+    () => daemon.log.some(({ event }) => event === "audit.server.stop"),
   );
   const audited = daemon.log.map(({ event }) => event).filter((event) => event.startsWith("audit."));
-  deepEqual(audited, ["audit.daemon.start", "audit.daemon.signal", "audit.daemon.stop"]);
+  deepEqual(audited, ["audit.server.start", "audit.server.signal", "audit.server.stop"]);
 });
 
 Deno.test("a full disk for the audit log is logged and loses no lock", async () => {
@@ -153,7 +153,7 @@ for (const [what, flags] of [["log", []], ["audit stream", ["--audit-log", "-"]]
     }).spawn();
     let text = "";
     const log = child.stderr.pipeThrough(new TextDecoderStream()).getReader();
-    while (!text.includes("daemon.ready")) text += (await log.read()).value;
+    while (!text.includes("server.ready")) text += (await log.read()).value;
     const [, address] = /"tcp":"([^"]+)"/.exec(text) ?? [];
     const admin = await connect(`distrilock://${address}`, { reconnect: false });
     const reason = "x".repeat(256);
@@ -167,7 +167,7 @@ for (const [what, flags] of [["log", []], ["audit stream", ["--audit-log", "-"]]
     for (let { value } = await log.read(); value !== undefined; { value } = await log.read()) text += value;
     text += await audit;
     equal(text.match(/"event":"(audit\.)?lock\.break"/g)?.length, 400);
-    match(text, /daemon\.stop"/);
+    match(text, /server\.stop"/);
     equal((await child.status).code, 0);
   });
 }
@@ -183,7 +183,7 @@ Deno.test("a record that cannot be written to stdout goes to the main log", asyn
   await using daemon = startAuditing(directory.path, "sh", "-c", 'exec "$@" >/dev/full', "sh");
   await eventually(
     "the daemon logs the failed record",
-    () => /"audit\.failed".*ENOSPC.*"daemon\.start"/.test(daemon.errors),
+    () => /"audit\.failed".*ENOSPC.*"server\.start"/.test(daemon.errors),
   );
 });
 

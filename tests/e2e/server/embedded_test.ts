@@ -227,8 +227,8 @@ Deno.test("a helper outlasts an idle client, then exits, and its leases survive"
   await eventually("the helper has exited", () => helpersOf(directory.path).length === 0);
   const lines = Deno.readTextFileSync(`${directory.path}/.distrilock/helper.log`).trimEnd().split("\n");
   const records = lines.map((line) => JSON.parse(line));
-  const { tcp, http } = records.find(({ event }) => event === "daemon.ready");
-  deepEqual([tcp, http, records.at(-1).event], [null, null, "daemon.stopped"]);
+  const { tcp, http } = records.find(({ event }) => event === "server.ready");
+  deepEqual([tcp, http, records.at(-1).event], [null, null, "server.stopped"]);
   await using second = await openDirectory(directory.path);
   equal(await second.tryAcquire("a"), null);
 });

@@ -613,7 +613,7 @@ Deno.test("health checks that reset their connections log no warning", async () 
   daemon.kill("SIGTERM");
   await eventually(
     "the daemon logs its stop",
-    () => daemon.log.some(({ event }) => event === "daemon.stopped"),
+    () => daemon.log.some(({ event }) => event === "server.stopped"),
   );
   deepEqual(daemon.log.slice(logged).filter(({ level }) => level !== "info"), []);
 });

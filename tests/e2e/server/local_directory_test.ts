@@ -387,7 +387,7 @@ Deno.test("[P-130] the history has a release that a stopping daemon has confirme
   await slow.read(new Uint8Array(1_024));
 
   daemon.kill("SIGTERM");
-  await eventually("the daemon stops", () => daemon.log.some(({ event }) => event === "daemon.stopping"));
+  await eventually("the daemon stops", () => daemon.log.some(({ event }) => event === "server.stopping"));
   await rest.release(lease);
   await slow.write(Buffer.from('{"name":"b"}'));
   await daemon.status;

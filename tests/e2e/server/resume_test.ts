@@ -165,7 +165,7 @@ Deno.test("[P-47] [P-49] kick and drain take effect and are audited, without log
   const { code } = await within("the daemon exits", daemon.status);
   equal(code, 0);
   const events = daemon.log.map(({ event }) => event);
-  ok(events.includes("audit.session.kick") && events.includes("audit.daemon.drain"));
+  ok(events.includes("audit.session.kick") && events.includes("audit.server.drain"));
   const logged = JSON.stringify(daemon.log);
   for (const word of [secret, kicked.secret]) ok(!logged.includes(word));
   ok(logged.includes("it hangs"));

@@ -108,7 +108,7 @@ Deno.test("[P-80] access keys and secrets never appear in responses, logs or aud
   daemon.kill("SIGHUP");
   await eventually(
     "the reload failed",
-    () => daemon.log.find(({ event }) => event === "daemon.reload_failed"),
+    () => daemon.log.find(({ event }) => event === "server.reload_failed"),
   );
   ok(daemon.log.some(({ event }) => event === "access.refused"));
   const everything = [...responses, ...daemon.log.map((line) => JSON.stringify(line))].join("\n");

@@ -227,5 +227,5 @@ test("a semaphore's slots are legible on a phone, and grants count at once", asy
   await tab.shows("#lock-rows", "5 of 5 slots");
   equal(await tab.page.$eval("#lock-rows .holder", (cell) => cell.scrollWidth - cell.clientWidth), 0);
   await tab.shows("#numbers [data-field=grants]", /\d$/);
-  equal(await tab.text("#numbers [data-field=grants]"), "Granted per minute 5");
+  equal(await tab.text("#numbers [data-field=grants]"), "Grants/min 5");
 });

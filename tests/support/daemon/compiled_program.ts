@@ -110,7 +110,7 @@ export class BareHost {
     const reading = (async () => {
       for await (const text of child.stderr.pipeThrough(new TextDecoderStream())) {
         log += text;
-        const [ready] = /^.*"daemon\.ready".*\n/m.exec(log) ?? [];
+        const [ready] = /^.*"server\.ready".*\n/m.exec(log) ?? [];
         if (ready) resolve(JSON.parse(ready));
       }
       reject(new Error(`the daemon ended before it was ready: ${log}`));

@@ -348,7 +348,7 @@ async function spawnDaemon(
   const ready = Promise.withResolvers<void>();
   const reading = readLog(child.stderr, log, ready);
   await ready.promise;
-  const { tcp, http } = log.find(({ event }) => event === "daemon.ready") as unknown as {
+  const { tcp, http } = log.find(({ event }) => event === "server.ready") as unknown as {
     tcp: string;
     http: string;
   };
@@ -401,7 +401,7 @@ async function readLog(
     for (const line of lines) {
       if (!line.startsWith("{")) console.error(`daemon: ${line}`);
       else log.push(JSON.parse(line));
-      if (log.at(-1)?.event === "daemon.ready") ready.resolve();
+      if (log.at(-1)?.event === "server.ready") ready.resolve();
     }
   }
   ready.reject(new Error(`the daemon ended before it was ready: ${rest || JSON.stringify(log)}`));

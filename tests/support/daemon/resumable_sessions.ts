@@ -19,18 +19,18 @@ export async function openResumable(
   return { peer, hello, resume: { session: hello.session, secret: hello.secret } };
 }
 
-let attempts = 0;
+let lastResumeId = 0;
 
 /** Returns an increasing request id for a hello that resumes a session. */
-export function nextAttempt(): number {
-  return ++attempts;
+export function nextResumeId(): number {
+  return ++lastResumeId;
 }
 
 /** Resumes a session on a new connection, and returns the peer and the response. */
 export async function resumeSession(
   connect: Connect,
   resume: object,
-  id = nextAttempt(),
+  id = nextResumeId(),
 ): Promise<{ peer: RawPeer; hello: RawMessage }> {
   const peer = await connect({ hello: false });
   return { peer, hello: await peer.request({ id, op: "hello", version: 1, resume }) };

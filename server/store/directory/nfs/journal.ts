@@ -401,8 +401,8 @@ export class NfsJournal implements Term, JournalSink {
    * While the NFS server hangs, this daemon cannot tell whether it has been replaced. Clients of the older
    * protocols rely on a lock until their connection closes, so it must close within `stepDownMs` of the last
    * confirmation. But a confirmation is also overdue if this process was merely paused, and disconnecting
-   * then would end every such lock for nothing. So the first overdue tick, which comes a heartbeat early,
-   * only lets the heartbeat above try. The clients are disconnected if the next tick is still overdue.
+   * then would end every such lock for nothing. So the first overdue tick, which comes up to a heartbeat
+   * early, only lets the heartbeat above try. The clients are disconnected if the next tick is still overdue.
    */
   #watch(): void {
     const { clock, stepDownMs } = this.#options;

@@ -70,7 +70,7 @@ async function launch(command: string) {
   let [log, isClosed] = ["", false];
   const closed = (async () => {
     for await (const text of child.stderr.pipeThrough(new TextDecoderStream())) {
-      const [line] = /^.*"daemon\.ready".*\n/m.exec(log += text) ?? [];
+      const [line] = /^.*"server\.ready".*\n/m.exec(log += text) ?? [];
       if (line) ready.resolve(JSON.parse(line));
     }
     isClosed = true;
@@ -220,7 +220,7 @@ for (
     await using daemon = await launch(command);
     daemon.child.kill(signal);
     const log = await within("the daemon exits", daemon.closed);
-    equal(log.includes('"daemon.signal"'), signal === "SIGTERM", log);
+    equal(log.includes('"server.signal"'), signal === "SIGTERM", log);
   });
 }
 

@@ -240,7 +240,7 @@ Deno.test({
       "--etcd-bootstrap",
     ];
     await using bootstrapped = startCommand("", alone);
-    while (!bootstrapped.errors.includes("daemon.ready")) {
+    while (!bootstrapped.errors.includes("server.ready")) {
       await new Promise((resolve) => setTimeout(resolve, 20));
     }
     await using rival = startCommand("", alone);

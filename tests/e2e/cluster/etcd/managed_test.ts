@@ -71,7 +71,7 @@ Deno.test({
       equal((await within("the daemon exits", host.daemon.status, LONG_MS)).code, 0);
       const events = host.daemon.log.map(({ event }) => event);
       ok(
-        events.indexOf("etcd.stopped") > events.indexOf("daemon.stopped"),
+        events.indexOf("etcd.stopped") > events.indexOf("server.stopped"),
         "the member stops after its daemon",
       );
       await host.start("--etcd-bootstrap");

@@ -214,7 +214,7 @@ Deno.test("a daemon that stops warns if it leaves locks behind in etcd", async (
     await peer.request({ id: 2, op: "acquire", name: "a" });
     etcd.isDown = isDown;
     await started.daemon.stop();
-    equal(warnings.includes("daemon.stop_incomplete"), isDown);
+    equal(warnings.includes("server.stop_incomplete"), isDown);
   }
 });
 

@@ -175,7 +175,7 @@ async function servesTls(cli) {
   );
   await eventually("the daemon is ready with TLS", () => {
     equal(server.code, undefined, "the daemon exited");
-    return server.errors.includes('"daemon.ready"');
+    return server.errors.includes('"server.ready"');
   });
   const ca = join(secrets, "ca.pem");
   await locksThrough(cli, `distrilocks://${address}`, { DISTRILOCK_CA_FILE: ca });

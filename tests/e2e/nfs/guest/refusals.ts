@@ -87,7 +87,7 @@ Deno.test(
     await startOn("a", directory);
     await run("nfs-mount", "b", "vers=4.2", "host-a");
     const { code, text } = await serve("host-a", mountOf("b") + directory);
-    ok(!text.includes("daemon.ready"), text);
+    ok(!text.includes("server.ready"), text);
     // The two NFS clients keep invalidating each other's sessions, so sometimes none of the new host's calls
     // complete.
     if (code === KILLED) {

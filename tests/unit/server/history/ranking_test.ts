@@ -17,7 +17,7 @@ Deno.test("[P-132] ids in a name are replaced, and words with a digit are not", 
 Deno.test("[P-132] a prefix with very many different words becomes one group", () => {
   const ranking = new Ranking("*");
   const add = (name: string) =>
-    ranking.add({ name, waited: 0, longestWait: 0, grants: 1, failed: 0, losses: 0, longestHold: 0 });
+    ranking.add({ name, waited: 0, longestWait: 0, grants: 1, notGranted: 0, losses: 0, longestHold: 0 });
   for (let length = 1; length <= 60; length++) add(`app:user/${"x".repeat(length)}/cart`);
   add("app:deploy/eu-1");
   const rows = ranking.rows().map(({ name, grants }) => [name, grants]);

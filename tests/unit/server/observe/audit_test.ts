@@ -187,10 +187,10 @@ Deno.test("Reloads runs every component and reports each result", async () => {
   const { log, lines } = recordingLog();
   await reloads.run(log, auditInLog(log));
   deepEqual([done, reloads.counts], [["second"], { ok: 1, failed: 1 }]);
-  deepEqual(lines.map(({ event, part, done }) => [event, part, done]), [
-    ["daemon.reload_failed", "first", undefined],
+  deepEqual(lines.map(({ event, part, ok }) => [event, part, ok]), [
+    ["server.reload_failed", "first", undefined],
     ["audit.config.reload", "first", false],
-    ["daemon.reloaded", "second", undefined],
+    ["server.reloaded", "second", undefined],
     ["audit.config.reload", "second", true],
   ]);
 });

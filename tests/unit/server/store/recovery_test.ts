@@ -281,6 +281,26 @@ Deno.test("[P-154] after a repair, a known lease is reserved but never confirmed
   equal((await tryLock(daemon.rest, "second")).status, 201);
 });
 
+Deno.test("[I-20] [P-154] a repair keeps a TTL and a minimum hold whose session's record is damaged", async () => {
+  using directory = new Directory();
+  {
+    const daemon = await directory.start();
+    await using peer = await connectRaw(daemon, "tcp", { hello: false });
+    await peer.request({ id: 1, op: "hello", version: 1, grace: 30_000 });
+    await peer.request({ id: 2, op: "acquire", name: "minimum", atLeast: HOUR_MS });
+    await peer.request({ id: 3, op: "acquire", name: "ttl", ttl: HOUR_MS });
+    await peer.request({ id: 4, op: "acquire", name: "plain" });
+    await daemon[Symbol.asyncDispose]();
+  }
+  directory.edit((lines) => lines.map((line) => line.replace('"graceMs"', '"damaged"')));
+  await directory.repair();
+
+  await using daemon = await directory.start();
+  await endPause(daemon.url);
+  const responses = await Promise.all(["minimum", "ttl", "plain"].map((name) => tryLock(daemon.rest, name)));
+  deepEqual(responses.map(({ status }) => status), [423, 423, 201]);
+});
+
 Deno.test("[P-154] a reserved lease confirms neither the token nor the value of its former holder", async () => {
   using directory = new Directory();
   const request = [{ name: "a", ttl: HOUR_MS }, { headers: { "idempotency-key": "call-1" } }] as const;
