@@ -73,7 +73,7 @@ for (const [client, connect] of Object.entries(ORIGINAL_CLIENTS)) {
       const msMax = TCP_RESPONSE_MS_MAX * Math.max(1, slowdown() / 2);
       if (client === "gob on TCP") ok(slowestMs < msMax, `a response took ${slowestMs} of ${msMax} ms`);
     }
-    const accepted = (await scrape(active.httpPort)).get('distrilock_connections_total{result="taken"}');
+    const accepted = (await scrape(active.httpPort)).get('distrilock_connections_total{result="accepted"}');
     equal(accepted, 2 * ROUNDS * CLIENT_COUNT, "the standby opens one connection for each client");
   });
 }

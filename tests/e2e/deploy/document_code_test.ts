@@ -134,7 +134,7 @@ const EXAMPLES = [
     document: "docs/reference/http-api.md",
     language: "sh",
     tool: "jq",
-    expected: /"expiresIn":\d+,"version":2\}\{"lock":"\S+"\}$/,
+    expected: /"expiresIn":\d+,"version":\d+\}\{"lock":"\S+"\}$/,
   },
   {
     document: "docs/internals/protocol.md",

@@ -142,7 +142,7 @@ Deno.test("the pending conversion of a closed session is counted", () => {
   deepEqual(metrics(fixture).waiting, {});
 });
 
-Deno.test("losses are counted by cause, and only successful breaks are counted", () => {
+Deno.test("losses are counted by reason, and only successful breaks are counted", () => {
   using fixture = new SessionFixture();
   const holder = fixture.connect();
   const operator = fixture.connect();

@@ -362,6 +362,6 @@ slowTest("findBlockers: counts every waiter of a long chain or cycle, but lists 
   deepEqual(formatBlockers(chain), ["o0 10000: n0(o1n1(o2n2(o3n3(o4n4(o5n5(o6n6(o7n7(o8))))))))"]);
   equal(chain[0]?.oldestMs, NOW - 50_000);
   // The first client now waits for the last, which closes the chain into a cycle.
-  const closed = findBlockers(boardOf(...links, "last: o10000 < o0 5"), NOW);
+  const closed = findBlockers(boardOf(...links, "last: o10000 < o0 10"), NOW);
   deepEqual(closed.map(({ count, cycle }) => [count, cycle.length]), [[10_001, 10_001]]);
 });

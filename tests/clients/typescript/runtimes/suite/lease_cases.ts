@@ -80,9 +80,9 @@ export const LEASE_CASES: Cases = {
   "1,024 slots, very short durations and a new minimum hold on renewal are accepted": async (fixture) => {
     const client = await fixture.open();
     await (await client.acquire(fixture.name("ids"), { slots: 1_024 })).release();
-    await (await client.acquire(fixture.name("brief"), { atLeast: 5 })).release();
+    await (await client.acquire(fixture.name("brief"), { atLeast: "5ms" })).release();
     // On a busy machine, such a short lock can expire before its grant arrives.
-    const outcome = await client.acquire(fixture.name("short"), { ttl: 50 }).catch((error) => error);
+    const outcome = await client.acquire(fixture.name("short"), { ttl: "50ms" }).catch((error) => error);
     ok(!(outcome instanceof InvalidRequestError), `${outcome}`);
     const lock = await client.acquire(fixture.name(), { ttl: "2m", atLeast: "1m" });
     await lock.renew("2m", { atLeast: 0 });

@@ -28,7 +28,8 @@ export const LOCK_CASES: Cases = {
   "an unknown option is rejected": async (fixture) => {
     const client = await fixture.open();
     const error = await failure(client.acquire(fixture.name(), { timeout: 300 } as object), LockError);
-    equal([error.code, error.message], ["BAD_REQUEST", 'Invalid field "timeout": no such field.']);
+    const advice = 'Use "maxHold" to limit how long the lock is held, or "wait" to limit the wait for it.';
+    equal([error.code, error.message], ["BAD_REQUEST", `Invalid field "timeout": no such field. ${advice}`]);
   },
 
   "many waits sharing a signal cause no listener leak warning": async (fixture) => {
@@ -139,7 +140,7 @@ export const LOCK_CASES: Cases = {
   "a timed-out wait throws a LockBusyError that names the blocker": async (fixture) => {
     const [one, other] = [await fixture.open("in the way"), await fixture.open()];
     const held = await one.acquire(fixture.name(), { reason: "inventory", labels: { job: "7" } });
-    const error = await failure(other.acquire(fixture.name(), { wait: 30 }), LockBusyError);
+    const error = await failure(other.acquire(fixture.name(), { wait: "30ms" }), LockBusyError);
     equal(error.code, "TIMEOUT");
     const [by] = error.blockedBy;
     equal([by?.client?.name, by?.reason, by?.mode, by?.labels], ["in the way", "inventory", "EX", {
