@@ -56,6 +56,9 @@ interface System {
   call(command: "run", workload: Workload, ms: number): ReturnType<Commands["run"]>;
 }
 
+/** One run of a workload on one system. */
+type Round = Awaited<ReturnType<Commands["run"]>> & { system: string; serverCpuMicros: number };
+
 /**
  * Runs each workload in rounds that alternate between the systems, so that noise affects them equally.
  * `slices` divides each round into that many shorter ones.
@@ -70,27 +73,35 @@ async function measure(
     console.error(`… ${workload.title}`);
     const warmUpMs = roundMs * (rows.length === 0 ? WARM_UP_ROUNDS : 1);
     for (const application of Object.values(systems)) await application.call("run", workload, warmUpMs);
-    const rounds: Row[] = [];
+    const rounds: Round[] = [];
     for (let round = 0; round < ROUNDS * slices; round++) {
       for (const [system, application] of Object.entries(systems)) {
         const startMicros = cpuMicros(application.server);
         const result = await application.call("run", workload, roundMs / slices);
-        rounds.push({
-          workload: workload.title,
-          system,
-          perSecond: result.count * 1_000 / result.elapsedMs,
-          worstMs: result.worstMs,
-          clientMicros: result.cpuMicros / result.count,
-          serverMicros: (cpuMicros(application.server) - startMicros) / result.count,
-        });
+        rounds.push({ ...result, system, serverCpuMicros: cpuMicros(application.server) - startMicros });
       }
     }
-    for (const own of Map.groupBy(rounds, ({ system }) => system).values()) {
-      const median = own.sort((a, b) => a.perSecond - b.perSecond)[Math.floor(own.length / 2)]!;
-      rows.push({ ...median, worstMs: Math.max(...own.map(({ worstMs }) => worstMs)) });
+    for (const [system, own] of Map.groupBy(rounds, ({ system }) => system)) {
+      rows.push({ workload: workload.title, system, ...summarize(own) });
     }
   }
   return rows;
+}
+
+/**
+ * CPU time is averaged over all rounds. The kernel reports it in steps of 10 ms, and a single round may or may
+ * not contain a garbage collection or a write to the history.
+ */
+function summarize(rounds: readonly Round[]): Omit<Row, "workload" | "system"> {
+  const total = (field: "count" | "cpuMicros" | "serverCpuMicros") =>
+    rounds.reduce((sum, round) => sum + round[field], 0);
+  const rates = rounds.map(({ count, elapsedMs }) => count * 1_000 / elapsedMs).sort((a, b) => a - b);
+  return {
+    perSecond: rates[Math.floor(rates.length / 2)]!,
+    worstMs: Math.max(...rounds.map(({ worstMs }) => worstMs)),
+    clientMicros: total("cpuMicros") / total("count"),
+    serverMicros: total("serverCpuMicros") / total("count"),
+  };
 }
 
 function start(bed: Testbed, library: Library, server: Server, build = current): Application {

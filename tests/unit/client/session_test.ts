@@ -926,6 +926,19 @@ for (
   });
 }
 
+Deno.test("[P-25] Client does not repeat a superseding acquire that ended while disconnected", async () => {
+  const opened = await openWithGrace();
+  const acquiring = opened.client.acquire("a", { supersede: true }).catch(({ code }) => code);
+  opened.server.take("acquire");
+  opened.server.disconnect();
+  await resumeWith(opened, {});
+  const { server } = opened.network;
+  server.refuse(server.take("acquire").id, "NOT_HELD");
+  await settle();
+  deepEqual(server.received, []);
+  equal(await acquiring, "UNREACHABLE");
+});
+
 Deno.test("[I-17] Client.acquire does not retry if its wait expired while disconnected", async () => {
   const opened = await openWithGrace();
   const acquiring = opened.client.acquire("a", { wait: 500 }).catch(({ code }) => code);

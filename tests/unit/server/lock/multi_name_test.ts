@@ -7,7 +7,12 @@ import { deepEqual, equal, ok } from "node:assert/strict";
 import type { Mode } from "../../../../client/protocol/modes.ts";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import { LockFixture } from "../../../support/model/lock_fixture.ts";
-import { runScenario, runScenarioOn, takeLockEvents } from "../../../support/model/lock_scenario.ts";
+import {
+  runScenario,
+  runScenarioOn,
+  takeFormattedEffects,
+  takeLockEvents,
+} from "../../../support/model/lock_scenario.ts";
 
 Deno.test("[P-32] all names are granted together, sorted and with tokens, and one release frees them", () => {
   const fixture = new LockFixture();
@@ -52,6 +57,25 @@ Deno.test("[P-26] a multi-name error lists all holders before any waiter", () =>
   const refused = fixture.effects.at(-1);
   ok(refused?.type === "refused");
   deepEqual(refused.blockedBy?.map(({ session }) => session), ["holder", "waiter"]);
+});
+
+Deno.test("a request for any of several names reports a store failure, and does not wait", () => {
+  const fixture = new LockFixture();
+  runScenarioOn(fixture, "world STORE_UNAVAILABLE ->");
+  fixture.open("a");
+  fixture.acquire("a", 1, "EX", { names: ["x", "y"], take: 1 });
+  deepEqual(takeFormattedEffects(fixture), ["-a1 STORE_UNAVAILABLE"]);
+  fixture.check();
+});
+
+Deno.test("[P-104] when a waiter for several slots leaves, every waiter behind it that fits is granted", () => {
+  const fixture = new LockFixture();
+  fixture.open("holder", "large", "a", "b");
+  for (const [session, take] of [["holder", 1], ["large", 3], ["a", 1], ["b", 1]] as const) {
+    fixture.acquire(session, 1, "EX", { slots: 3, take });
+  }
+  deepEqual(takeFormattedEffects(fixture), ["+holder1"]);
+  runScenarioOn(fixture, "large cancel 1 -> -large1 CANCELLED, +a1, +b1, was waiting");
 });
 
 Deno.test("[P-32] watches get an event for every name of a request", () => {

@@ -82,6 +82,34 @@ Deno.test("compactions and takeovers leave one segment, and every term file", as
   match(written.join(" "), /^1 2 2\.[2-9]$/);
 });
 
+Deno.test("[I-22] a snapshot that could not be written does not become the journal", async () => {
+  const nfs = new FakeNfs();
+  const [open, write] = [nfs.open.bind(nfs), nfs.write.bind(nfs)];
+  const paths = new Map<number, string>();
+  let failures = 0;
+  nfs.open = (path, mode) => {
+    const fd = open(path, mode);
+    paths.set(fd, path);
+    return fd;
+  };
+  nfs.write = (fd, offset, bytes) => {
+    if (!paths.get(fd)?.endsWith("/1.2")) return write(fd, offset, bytes);
+    failures++;
+    return -ERRNO.ENOSPC;
+  };
+  // Keeps the failed segment, as when its deletion fails too.
+  nfs.unlink = () => 0;
+  using term = new FakeTerm(nfs, 1);
+  await term.takeOver();
+
+  for (const key of BATCHES) {
+    await term.write(key);
+    await assertNothingLost(nfs, [term], `after ${key}`);
+  }
+
+  deepEqual([failures, term.confirmed], [1, BATCHES]);
+});
+
 /**
  * Returns a directory whose only segment has a snapshot with "old", and then the batches "one" and `last`.
  */
