@@ -225,6 +225,8 @@ type SendAcquire<T> = (
   options: InMs<AcquireOptions>,
 ) => Promise<T>;
 
+const sendAcquire: SendAcquire<Lock> = ({ locks }, fields, options) => locks.acquire(fields, options);
+
 /** Requests locks for a client, or for one owner within it (see `Client.owner`). */
 export class Requester {
   readonly #failover: Failover;
@@ -269,8 +271,8 @@ export class Requester {
    * @throws `signal.reason` once the server confirms the cancellation or is unresponsive for 2 s, and no
    * later than 2 s after `wait`.
    */
-  acquire(names: string | readonly string[], options: AcquireOptions = {}): Promise<Lock> {
-    return this.#acquire(names, options, arguments[2], ({ locks }, ...request) => locks.acquire(...request));
+  async acquire(names: string | readonly string[], options: AcquireOptions = {}): Promise<Lock> {
+    return await this.#acquire(names, options, arguments[2], sendAcquire);
   }
 
   /**
@@ -355,8 +357,11 @@ export class Requester {
     await releaseLatest(this.#failover, { name, key, token });
   }
 
-  /** Validates a request, and waits for its lock or lease. */
-  async #acquire<T>(
+  /**
+   * Validates a request, and waits for its lock or lease. Throws synchronously, because each promise costs CPU
+   * time while Node tracks async context.
+   */
+  #acquire<T>(
     names: string | readonly string[],
     options: AcquireOptions,
     body: unknown,
@@ -371,7 +376,7 @@ export class Requester {
     if (params.kind === undefined && !this.#failover.omitsAdvice) warnOfUnits(options);
     params.owner ??= this.#defaults.owner;
     const fields = this.#fieldsOf(names, params, body);
-    return await explainingWait(this.#failover, names, params, this.#retry(fields, params, send));
+    return explainingWait(this.#failover, names, params, this.#retry(fields, params, send));
   }
 
   /** Runs `send` in one session after another, until it succeeds or fails for good. */
@@ -542,20 +547,20 @@ export class Requester {
       this.#validate(names, params);
       return await shareExplicitly(client, within, { ...params, names: [names].flat() }, work);
     }
-    const lock =
-      await (seemsEnclosed(client) ? this.#acquireNested(names, params) : this.acquire(names, params));
+    const lock = seemsEnclosed(client)
+      ? await this.#acquireNested(names, params)
+      : await this.#acquire(names, params, undefined, sendAcquire);
     return await runHolding(lock, () => runEnclosed(client, lock, work));
   }
 
   /** Like {@link acquire}, but may return a share of an enclosing lock. */
   #acquireNested(names: string | readonly string[], options: AcquireOptions): Promise<Lock> {
     const { params, fields } = this.#validate(names, options);
-    const send: SendAcquire<Lock> = ({ locks }, ...request) => locks.acquire(...request);
     return shareOrAcquire(
       this.#failover,
       names,
       params,
-      (wait) => this.#retry(fields, { ...params, wait }, send),
+      (wait) => this.#retry(fields, { ...params, wait }, sendAcquire),
     );
   }
 
@@ -693,8 +698,9 @@ export async function runHolding<T>(
     await releaseAfterWork(lock);
   } catch (error) {
     await lock[Symbol.asyncDispose]();
-    if (error instanceof LockError) error.result = result;
-    throw error instanceof LockLostError ? withCallerStack(error) : error;
+    if (!(error instanceof LockError)) throw error;
+    error.result = result;
+    throw withCallerStack(error);
   }
   return result;
 }

@@ -18,6 +18,7 @@ import { assert } from "./assert.ts";
 import type { Clock } from "./clock.ts";
 import { ConnectionError, errorFrom, rejection, sentence } from "./errors.ts";
 import { addPrefix } from "./prefix.ts";
+import { TransientMap } from "./transient_map.ts";
 import { checkRequest, decodeServerMessage, isResponseTo } from "../protocol/codec.ts";
 import type { ErrorCode } from "../protocol/codes.ts";
 import { DURATION_FIELDS } from "../protocol/duration.ts";
@@ -263,7 +264,7 @@ export class Requests {
   readonly #clock: Clock;
   readonly #write: (frame: string) => boolean;
   readonly #prefix: string;
-  readonly #pending = new Map<number, Pending>();
+  readonly #pending = new TransientMap<number, Pending>();
   /** Ids of unsent requests. Renewals have priority over other requests. */
   readonly #renewals = new Set<number>();
   readonly #others = new Set<number>();

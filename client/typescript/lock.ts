@@ -31,6 +31,7 @@ import {
 } from "./errors.ts";
 import { ExpiryTimer, type ExpiryTimerOptions, roundedUp, STOP_MS_MAX } from "./expiry_timer.ts";
 import { warnOfUnits, warnOnce } from "./host.ts";
+import { TransientMap } from "./transient_map.ts";
 import { type Duration, type InMs, inMs } from "../protocol/duration.ts";
 import type {
   GrantResponse,
@@ -622,7 +623,7 @@ class SessionLock implements ShareableLock {
       lastId = id;
       return this.#detectLoss(response);
     });
-    if (!await this.#locks.briefWaits.wait(reported)) requests.moveToBackground(lastId);
+    await this.#locks.briefWaits.wait(reported, () => requests.moveToBackground(lastId));
   }
 
   /** Retries a request on `STORE_UNAVAILABLE` while the lock is held. Rejects with the last error. */
@@ -735,16 +736,13 @@ class SessionLock implements ShareableLock {
    * The work has finished, so an outage can no longer affect its result. Waiting for the session to resume or
    * expire would only delay the caller, which may be a process that has seconds left to shut down.
    */
-  async releaseAfterWork(): Promise<void> {
+  releaseAfterWork(): Promise<void> {
     const released = this.release();
-    try {
-      if (await this.#locks.briefWaits.wait(released)) return;
-    } catch (error) {
-      throw withCallerStack(error as Error);
-    }
-    this.#session.requests.moveToBackground(this.#releaseId);
-    released.catch((error) => this.#onReleaseError(error));
-    if (this.#loss) throw this.#loss;
+    return this.#locks.briefWaits.wait(released, () => {
+      this.#session.requests.moveToBackground(this.#releaseId);
+      released.catch((error) => this.#onReleaseError(error));
+      return this.#loss && Promise.reject(this.#loss);
+    });
   }
 
   /** Releases the lock even if it has sharers. */
@@ -1181,30 +1179,31 @@ const READ_MS = 100;
 class BriefWaits {
   readonly #session: Pick<LockSession, "clock">;
   /** The deadline of each wait, earliest first. */
-  readonly #deadlines = new Map<(isSettled: boolean) => void, number>();
+  readonly #deadlines = new TransientMap<() => void, number>();
   #disarm = () => {};
 
   constructor(session: Pick<LockSession, "clock">) {
     this.#session = session;
   }
 
-  /** Awaits `promise`, and resolves to false if it is still pending at the deadline. */
-  wait(promise: Promise<void>): Promise<boolean> {
+  /** Settles like `promise` or, if that is still pending at the deadline, like the result of `onDeadline`. */
+  wait(promise: Promise<void>, onDeadline: () => Promise<void> | void): Promise<void> {
     return new Promise((resolve, reject) => {
-      this.#deadlines.set(resolve, this.#session.clock.now() + RESPONSE_MS);
+      const expire = () => resolve(onDeadline());
+      this.#deadlines.set(expire, this.#session.clock.now() + RESPONSE_MS);
       if (this.#deadlines.size === 1) this.#arm();
       promise.then(() => {
-        this.#remove(resolve);
-        resolve(true);
+        this.#remove(expire);
+        resolve();
       }, (error) => {
-        this.#remove(resolve);
+        this.#remove(expire);
         reject(error);
       });
     });
   }
 
-  #remove(resolve: (isSettled: boolean) => void): void {
-    this.#deadlines.delete(resolve);
+  #remove(expire: () => void): void {
+    this.#deadlines.delete(expire);
     if (this.#deadlines.size === 0) this.#disarm();
   }
 
@@ -1223,10 +1222,10 @@ class BriefWaits {
   }
 
   #expire(untilMs: number): void {
-    for (const [resolve, deadlineMs] of this.#deadlines) {
+    for (const [expire, deadlineMs] of this.#deadlines) {
       if (deadlineMs > untilMs) break;
-      this.#deadlines.delete(resolve);
-      resolve(false);
+      this.#deadlines.delete(expire);
+      expire();
     }
     this.#arm();
   }
@@ -1238,10 +1237,10 @@ export class Locks {
   /**
    * The locks whose callback or `await using` block is running, by id. They remain here when they are lost.
    */
-  readonly inUse: Map<number, Lock> = new Map();
+  readonly inUse: TransientMap<number, Lock> = new TransientMap();
   onWorkStopped: (id: number) => void = () => {};
   readonly briefWaits: BriefWaits;
-  readonly #locks = new Map<number, SessionLock>();
+  readonly #locks = new TransientMap<number, SessionLock>();
 
   constructor(session: LockSession) {
     this.session = session;
@@ -1348,7 +1347,7 @@ export class Locks {
   }
 
   forEach(run: (lock: SessionLock) => void): void {
-    this.#locks.forEach(run);
+    for (const lock of this.#locks.values()) run(lock);
   }
 
   /** Marks all locks as lost with their session. */
