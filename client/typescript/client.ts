@@ -358,8 +358,8 @@ export class Requester {
   }
 
   /**
-   * Validates a request, and waits for its lock or lease. Throws synchronously, because each promise costs CPU
-   * time while Node tracks async context.
+   * Validates a request, and waits for its lock or lease. Throws synchronously, because each promise costs
+   * CPU time while Node tracks async context.
    */
   #acquire<T>(
     names: string | readonly string[],

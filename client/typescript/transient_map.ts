@@ -1,12 +1,15 @@
 /**
  * A map for entries that come and go quickly, such as pending requests.
  *
- * When V8 rehashes a `Map`, the old table keeps its entries and points to the new one. Once a table has reached
- * the old generation, it keeps every later table, and their deleted entries, alive until a major collection.
- * That took a third of the client's CPU time. Starting a new `Map` whenever this one is empty ends the chain.
+ * When V8 rehashes a `Map`, the old table keeps its entries and points to the new one. Once a table has
+ * reached the old generation, it keeps every later table, and their deleted entries, alive until a major
+ * collection. That took a third of the client's CPU time. Starting a new `Map` whenever this one is empty
+ * ends the chain.
  *
- * Unlike a `Map`, an iterator does not visit the entries that are added after the map has been empty.
+ * @module
  */
+
+/** Unlike in a `Map`, an iterator does not visit the entries that are added after the map has been empty. */
 export class TransientMap<K, V> {
   #entries = new Map<K, V>();
 

@@ -89,8 +89,8 @@ async function measure(
 }
 
 /**
- * CPU time is averaged over all rounds. The kernel reports it in steps of 10 ms, and a single round may or may
- * not contain a garbage collection or a write to the history.
+ * CPU time is averaged over all rounds. The kernel reports it in steps of 10 ms, and a single round may or
+ * may not contain a garbage collection or a write to the history.
  */
 function summarize(rounds: readonly Round[]): Omit<Row, "workload" | "system"> {
   const total = (field: "count" | "cpuMicros" | "serverCpuMicros") =>
