@@ -36,6 +36,17 @@ const RESPONSES_BETWEEN: Readonly<Record<Exclude<GreedyKind, "connects">, number
   "health checks": 700,
 };
 
+/** Returns the best of several samples, because another test can take the CPU away during any one of them. */
+async function measureResponsesPer100Ms(greedy: Greedy): Promise<number> {
+  const samples: number[] = [];
+  while (samples.length < 3) {
+    const [before, sinceMs] = [greedy.responses, performance.now()];
+    await pause(300);
+    samples.push(100 * (greedy.responses - before) / (performance.now() - sinceMs));
+  }
+  return Math.max(...samples);
+}
+
 /** Renews a lock while greedy clients run. Fails if the lock is lost or the renewals are starved. */
 async function assertNotStarved(
   renew: () => Promise<void>,
@@ -51,10 +62,8 @@ async function assertNotStarved(
     await eventually("the greedy clients make progress", () => greedy.responses > before);
   }
   const median = between.toSorted((a, b) => a - b)[RENEWALS >> 1] as number;
-  // The daemon shares time, not requests, so the bound scales with the rate that this sample measures.
-  const [before, sinceMs] = [greedy.responses, performance.now()];
-  await new Promise((resolve) => setTimeout(resolve, 300));
-  const per100Ms = 100 * (greedy.responses - before) / (performance.now() - sinceMs);
+  // The daemon shares time, not requests, so the bound scales with its speed.
+  const per100Ms = await measureResponsesPer100Ms(greedy);
   ok(
     median < Math.max(RESPONSES_BETWEEN[kind], per100Ms),
     `responses to greedy clients during each renewal: ${between}`,
