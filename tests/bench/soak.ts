@@ -13,9 +13,9 @@ import { memoryMb, ROOT, type Server, Testbed } from "./processes.ts";
 import { format, markdownTable } from "./report.ts";
 
 const SAMPLE_MS = 10_000;
-/** The run is divided into this many periods, and the peak of each is reported. */
+/** The run is divided into this many periods, and the mean of each is reported. */
 const PERIODS = 6;
-/** How much the last period's peak may exceed those of the two before it. */
+/** How much the last period's mean may exceed those of the two before it. */
 const GROWTH_MAX = 1.1;
 const JOBS = 50;
 const VALUES = 100;
@@ -179,16 +179,25 @@ function measureDirectory(path: string): Record<string, number> {
   return { "Directory: stored, MB": bytes / 1e6, "Directory: lock files": names.length };
 }
 
-/** Prints the peaks, and returns the titles of the measures that were still growing. */
-function report(peaks: ReadonlyMap<string, readonly number[]>, totalMs: number): string[] {
-  const periods = Array.from(
-    { length: PERIODS },
-    (_, index) => durationText(totalMs * (index + 1) / PERIODS),
-  );
-  const rows = [...peaks].map(([title, values]) => [title, ...values.map(format)]);
-  console.log(markdownTable(["Peak until", ...periods], rows));
-  return [...peaks].filter(([, values]) => values.at(-1)! > GROWTH_MAX * Math.max(...values.slice(-3, -1)))
-    .map(([title]) => title);
+/** The value of each measure at one time, by its title. */
+interface Sample {
+  readonly period: number;
+  readonly values: Readonly<Record<string, number>>;
+}
+
+/** Prints the means and peaks, and returns the titles of the measures that were still growing. */
+function report(samples: readonly Sample[], totalMs: number): string[] {
+  const periods = [...Map.groupBy(samples, ({ period }) => period).values()];
+  const measures = Object.keys(samples[0]!.values).map((title) => ({
+    title,
+    means: periods.map((own) => own.reduce((sum, { values }) => sum + values[title]!, 0) / own.length),
+    peak: Math.max(...samples.map(({ values }) => values[title]!)),
+  }));
+  const ends = periods.map(([first]) => durationText(totalMs * (first!.period + 1) / PERIODS));
+  const rows = measures.map(({ title, means, peak }) => [title, ...[...means, peak].map(format)]);
+  console.log(markdownTable(["Mean until", ...ends, "Peak"], rows));
+  return measures.filter(({ means }) => means.at(-1)! > GROWTH_MAX * Math.max(...means.slice(-3, -1)))
+    .map(({ title }) => title);
 }
 
 async function soak(totalMs: number): Promise<string[]> {
@@ -200,23 +209,20 @@ async function soak(totalMs: number): Promise<string[]> {
   };
   const signal = AbortSignal.timeout(totalMs);
   const running = Object.values(deployments).map((deployment) => deployment.run(signal));
-  const peaks = new Map<string, number[]>();
+  const samples: Sample[] = [];
   for (const startMs = performance.now(); !signal.aborted; await sleep(SAMPLE_MS)) {
     const period = Math.min(PERIODS - 1, Math.floor((performance.now() - startMs) / totalMs * PERIODS));
-    const sample = {
+    const values = {
       ...deployments.directory.measure(),
       ...measureDirectory(directory),
       ...deployments.postgres.measure(),
       "PostgreSQL: table, MB": await deployments.postgres.tableMb(),
     };
-    console.error(new Date().toISOString(), Object.values(sample).map(format).join("\t"));
-    for (const [title, value] of Object.entries(sample)) {
-      const values = peaks.get(title) ?? Array(PERIODS).fill(0);
-      peaks.set(title, values.with(period, Math.max(values[period], value)));
-    }
+    console.error(new Date().toISOString(), Object.values(values).map(format).join("\t"));
+    samples.push({ period, values });
   }
   await Promise.all(running);
-  const problems = report(peaks, totalMs).map((title) => `Still growing: ${title}.`);
+  const problems = report(samples, totalMs).map((title) => `Still growing: ${title}.`);
   for (const [store, deployment] of Object.entries(deployments)) {
     console.log(store, deployment.counts);
     if (deployment.counts.errors > 0) problems.push(`Requests have failed on ${store}.`);
