@@ -534,7 +534,7 @@ function environmentOf(lock: Lock): Record<string, string | undefined> {
  * How long to retry a release, unless a signal interrupts. It is longer than in the libraries, and covers a
  * failover, because nothing can release the lock once this process has exited.
  */
-const RELEASE_MS = 5_000;
+export const RELEASE_MS = 5_000;
 /** A healthy daemon responds within this time. */
 const RESPONSE_MS = 1_000;
 

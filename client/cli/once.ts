@@ -26,6 +26,7 @@ import {
   type CommandEnd,
   connectOptions,
   type HeldRun,
+  RELEASE_MS,
   requestLock,
   runHolding,
   type RunRecorder,
@@ -35,7 +36,7 @@ import { type LockPlan, readLockPlan } from "./lock_options.ts";
 import { checkNesting } from "./nesting.ts";
 import { durationText } from "../protocol/duration.ts";
 import { age, printMessage } from "./output.ts";
-import { readServers, withClientOf } from "./session.ts";
+import { readServers, withClientOf, withCloseTimeout } from "./session.ts";
 import { StderrCapture } from "./stderr_capture.ts";
 
 /** Runs the job if it is due, and resolves to the exit code. */
@@ -63,8 +64,17 @@ export async function once(args: ParsedArgs): Promise<number> {
       signal.throwIfAborted();
       const start = await starting;
       if (start.warning) printMessage(start.warning);
-      if (!start.run) return reportSkip(plan, start);
-      return await runJob({ client, lock, plan, command, servers, signals }, start, !args.has("no-capture"));
+      if (start.run) {
+        return await runJob(
+          { client, lock, plan, command, servers, signals },
+          start,
+          !args.has("no-capture"),
+        );
+      }
+      // During a failover, `startJob` leaves the release to the background. If this process exited now, the
+      // other hosts would wait for its whole grace period.
+      await withCloseTimeout(isSettledFirst(lock.release(), signal), RELEASE_MS);
+      return reportSkip(plan, start);
     });
   });
 }

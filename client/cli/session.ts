@@ -111,9 +111,12 @@ function lookUpUser(find: () => string): string {
 }
 
 /** Waits for a close or a release, but gives up silently after a short timeout. */
-export async function withCloseTimeout(closing: PromiseLike<void>): Promise<void> {
+export async function withCloseTimeout(
+  closing: PromiseLike<unknown>,
+  limitMs = CLOSE_TIMEOUT_MS,
+): Promise<void> {
   let timer: ReturnType<typeof setTimeout> | undefined;
-  const late = new Promise<void>((resolve) => timer = setTimeout(resolve, CLOSE_TIMEOUT_MS));
+  const late = new Promise<void>((resolve) => timer = setTimeout(resolve, limitMs));
   try {
     await Promise.race([closing, late]);
   } finally {

@@ -70,7 +70,9 @@ export class CliContender extends Contender {
 
   async #once(id: string, job: string): Promise<boolean> {
     // With the default of three attempts, faults could use them up. The exit code would be that of a crash.
-    const args = ["once", job, `--schedule=${JOB_SCHEDULE}`, "--attempts=1000", "--", "echo", "ran"];
+    const args = ["once", job, `--schedule=${JOB_SCHEDULE}`, "--attempts=1000"];
+    // A fault can outlast the CLI's attempt to release. The default grace period would then outlast the test.
+    args.push("--grace=1m", "--", "echo", "ran");
     await using command = this.#start(id, args);
     const code = await this.#exitCode(id, command, EXPECTED_CODES);
     return code === 0 && command.output !== "";

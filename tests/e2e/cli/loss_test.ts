@@ -410,6 +410,23 @@ Deno.test("with the daemon down, lock exits after its command, immediately if si
   equal((await within("the command exits", command.status)).code, 0);
 });
 
+Deno.test("once waits out a failover to release the lock of a run that it has skipped", async () => {
+  await using daemon = await startDaemonProcess();
+  await using client = await connect(daemon.url);
+  await client.once("job", { schedule: "@yearly" }, () => {});
+  using relay = await Relay.open(daemon.tcpPort);
+  const partitioned = relay.partitionAt('"release"');
+  const args = ["once", "job", "--schedule", "@yearly", "--", "echo", "ran"];
+  await using command = startCommand(`distrilock://127.0.0.1:${relay.port}`, args);
+  await within("the CLI releases the lock", partitioned);
+  await delay(3_500);
+  relay.heal();
+
+  equal((await within("the command exits", command.status)).code, 0, command.errors);
+  equal(command.output + command.errors, "");
+  await client.acquire("job", { wait: 0 });
+});
+
 Deno.test("a signal that arrives while lock or once is exiting does not replace the exit code", async () => {
   await using daemon = await startDaemonProcess();
   const signalAtExit = `addEventListener("unload", () => Deno.kill(Deno.pid, "SIGTERM"))`;

@@ -13,6 +13,7 @@ export class Relay implements Disposable {
   /** The number of upcoming connections to blackhole. */
   #muted = 0;
   #dropTrigger: string | undefined;
+  #partitionTrigger: { readonly word: string; readonly onSeen: () => void } | undefined;
   #connectDelayMs = 0;
 
   private constructor(server: Server) {
@@ -91,6 +92,11 @@ export class Relay implements Disposable {
     this.#dropTrigger = word;
   }
 
+  /** Once a client sends `word`, loses that data, closes all connections and mutes new ones. Then resolves. */
+  partitionAt(word: string): Promise<void> {
+    return new Promise((onSeen) => this.#partitionTrigger = { word, onSeen });
+  }
+
   /** Closes only the server's side, leaving the client with a half-open connection. */
   closeServerSide(): void {
     this.partition();
@@ -121,6 +127,16 @@ export class Relay implements Disposable {
     }
     const word = this.#dropTrigger;
     if (word) near.on("data", (bytes) => bytes.includes(word) && far.unpipe(near));
+    const trigger = this.#partitionTrigger;
+    if (trigger) {
+      near.on("data", (bytes) => {
+        if (!bytes.includes(trigger.word)) return;
+        this.#partitionTrigger = undefined;
+        this.mute();
+        this.cut();
+        trigger.onSeen();
+      });
+    }
     for (const [one, other] of [[near, far], [far, near]] as const) {
       this.#sockets.add(one);
       one.pipe(other);
