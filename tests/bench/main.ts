@@ -299,7 +299,7 @@ async function measureScale(bed: Testbed): Promise<string> {
   return markdownTable([`With ${lockCount.toLocaleString("en")} locks held`, "Result"], [
     ["Resident memory", `${format(residentMb)} MB (peak: ${format(peakMb)} MB)`],
     ["Locks/s", `${format(full.perSecond)} (empty: ${format(empty.perSecond)})`],
-    ["Throughput relative to an empty daemon", (full.perSecond / empty.perSecond).toFixed(2)],
+    ["Throughput relative to an empty server", (full.perSecond / empty.perSecond).toFixed(2)],
     ["Worst wait", `${format(full.worstMs)} ms (empty: ${format(empty.worstMs)} ms)`],
     ["Restart after SIGKILL, until ready", ready],
     ["Restart, until all holders have reconnected", elapsed()],

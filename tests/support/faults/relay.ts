@@ -92,7 +92,7 @@ export class Relay implements Disposable {
     this.#dropTrigger = word;
   }
 
-  /** Once a client sends `word`, loses that data, closes all connections and mutes new ones. Then resolves. */
+  /** Resolves once a client sends `word`. Loses that data, closes all connections and mutes new ones. */
   partitionAt(word: string): Promise<void> {
     return new Promise((onSeen) => this.#partitionTrigger = { word, onSeen });
   }
