@@ -27,6 +27,12 @@ const USAGE = `Usage: deno task failures [--store ${
   ALL_STORES.join("|")
 }]… [--filter REGEX] [--quick] [--save]`;
 
+/**
+ * The trials mostly wait, so several stores share the machine. With more of them, starting their clients
+ * starves this process for seconds, and it measures its own delays as pauses and late warnings.
+ */
+const PARALLEL_STORES_MAX = navigator.hardwareConcurrency + 1;
+
 const DEPLOY: Readonly<Record<Store, () => Promise<Deployment>>> = {
   "single": () => deployLocal("single"),
   "standby": () => deployLocal("standby"),
@@ -99,6 +105,10 @@ function trialsOn(store: Store, { areAlone }: { readonly areAlone: boolean }): T
   );
 }
 
+function countShared(store: Store): number {
+  return trialsOn(store, { areAlone: false }).length;
+}
+
 /** Runs trials one after another. After a failure, the next trial gets a new deployment. */
 async function runOn(store: Store, trials: readonly Trial[]): Promise<void> {
   let deployment: Deployment | undefined;
@@ -139,14 +149,13 @@ if (missing.length > 0) {
   Deno.exit(69);
 }
 await buildDrivers();
-// The trials mostly wait, so the stores share the machine. The local ones have so few that they can take
-// turns.
-const lanes = Map.groupBy(stores, (store) => store === "standby" && !isQuick ? "single" : store);
-await Promise.all(
-  lanes.values().map(async (lane) => {
-    for (const store of lane) await runOn(store, trialsOn(store, { areAlone: false }));
-  }),
-);
+const waiting = stores.toSorted((one, other) => countShared(other) - countShared(one));
+await Promise.all(Array.from({ length: PARALLEL_STORES_MAX }, async () => {
+  while (waiting.length > 0) {
+    const store = waiting.shift()!;
+    await runOn(store, trialsOn(store, { areAlone: false }));
+  }
+}));
 for (const store of stores) {
   for (const trial of trialsOn(store, { areAlone: true })) await runOn(store, [trial]);
 }
