@@ -285,16 +285,31 @@ const SERVER_ROWS: readonly Row[] = [
   },
 ];
 
+/** Defines a trial in which no connection to an external store can stay stalled afterwards. */
+function dropAllPackets(ms: number): Pick<Trial, "inject"> & Partial<Trial> {
+  return {
+    ...ms <= 20_000 && { resumesWithinMs: 5_000 },
+    ...ms === 20_000 && { quickStores: MANAGED },
+    inject: ({ deployment }) => dropPackets(allPorts(deployment), ms),
+  };
+}
+
 const STORE_ROWS: readonly Row[] = [
   {
     failure: "The network drops all packets (local directory, managed etcd)",
-    heldLocks: "Kept for 20 s. Then holders are warned.",
+    heldLocks: "Kept for 20 s. Then holders are warned. On etcd, `distrilock lead` survives only 5 s.",
     newRequests: "Resume within {resume} of its end.",
-    trials: lasting([5, 8, 12, 14, 20, 27], "all packets are dropped", [...LOCAL, ...MANAGED], (ms) => ({
-      ...ms <= 20_000 && { resumesWithinMs: 5_000 },
-      ...ms === 20_000 && { quickStores: MANAGED },
-      inject: ({ deployment }) => dropPackets(allPorts(deployment), ms),
-    })),
+    trials: [
+      ...lasting([5], "all packets are dropped", [...LOCAL, ...MANAGED], dropAllPackets),
+      ...lasting([8], "all packets are dropped", LOCAL, dropAllPackets),
+      // The CLI begins to stop its command after 10 s at the earliest, and etcd's election prolongs the
+      // outage by up to 3.5 s.
+      ...lasting([8], "all packets are dropped", MANAGED, (ms) => ({
+        ...dropAllPackets(ms),
+        except: /\.CLI\.leader$/,
+      })),
+      ...lasting([12, 14, 20, 27], "all packets are dropped", [...LOCAL, ...MANAGED], dropAllPackets),
+    ],
   },
   {
     failure: "The network drops all packets (PostgreSQL, external etcd, NFS)",
