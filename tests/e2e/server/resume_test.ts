@@ -20,6 +20,14 @@ async function connectWithGrace(
   return { peer, hello, resume: { session: hello.session, secret: hello.secret } };
 }
 
+/** Sends a ping every 50 ms, until the result is disposed. */
+function sendHeartbeats(peer: RawPeer): DisposableStack {
+  let id = 1_000;
+  const stack = new DisposableStack();
+  stack.adopt(setInterval(() => peer.send({ id: id++, op: "ping" }), 50), clearInterval);
+  return stack;
+}
+
 /** Responds to pings until the response with id `until` arrives. */
 async function keepAlive(peer: RawPeer, until: number): Promise<RawMessage> {
   for (let id = 1_000;; id++) {
@@ -147,6 +155,8 @@ Deno.test("[P-47] [P-49] kick and drain take effect and are audited, without log
   await using daemon = await startDaemonProcess({ flags: ["--log-level", "debug"] });
   await using peer = await connectRaw(daemon, "tcp", { hello: false });
   const { session, secret } = await peer.request({ id: 1, op: "hello", version: 1, grace: 500 });
+  // The commands below can take longer than the grace period, which would end a silent session.
+  using heartbeats = sendHeartbeats(peer);
   await peer.request({ id: 2, op: "acquire", name: "a" });
   await using other = await connectRaw(daemon, "websocket", { hello: false });
   const kicked = await other.request({ id: 1, op: "hello", version: 1, grace: 60_000 });
@@ -158,6 +168,7 @@ Deno.test("[P-47] [P-49] kick and drain take effect and are audited, without log
   equal(kick.code, 0, kick.errors);
   equal((await other.receive())?.push, "closing");
   equal((await runCommand(daemon.url, ["kick", kicked.session, "--reason", "it hangs"])).code, 76);
+  heartbeats.dispose();
   peer.end();
   const drain = await runCommand(daemon.url, ["drain"]);
   equal(drain.code, 0, drain.errors);
