@@ -66,9 +66,12 @@ Deno.test("[I-1] a holder is revoked if a program takes its file while the only 
   await fault.heal();
 
   await soon("the holder is notified", () => taken.signal.aborted);
-  equal(await untouched.verify(), true);
   await using other = await openLocker(hosts, "untouched");
   equal(await other.lock("shared"), "busy");
+  equal(untouched.held, true);
+  // The kernel lock was missing for a while, which `verify` reports if it knows [P-58]. Only the term that
+  // had the kernel lock knows, and that term ends if the NFS client returns errors during the outage.
+  equal(await untouched.verify(), hosts.terms > 1);
 });
 
 Deno.test("[I-1] the documented cleanup removes only old files of free names", async () => {
