@@ -41,9 +41,10 @@ export async function interrupt(
   services: readonly Service[],
   how: "stop" | "kill",
   ms: number,
-  startupMs = STARTUP_MS,
+  { startupMs = STARTUP_MS, whileDown }: { startupMs?: number; whileDown?: () => Promise<void> } = {},
 ): Promise<void> {
-  await Promise.all([...services.map((service) => service[how]()), sleep(ms - startupMs)]);
+  const ended = Promise.all(services.map((service) => service[how]()));
+  await Promise.all([ended.then(whileDown), sleep(ms - startupMs)]);
   await Promise.all(services.map((service) => service.start()));
   await sleep(startupMs);
 }
@@ -136,10 +137,10 @@ export async function fillDisk({ deployment, expectRefusal }: Scene): Promise<vo
 export async function interruptStore({ deployment, expectRefusal }: Scene, ms: number): Promise<void> {
   const startupMs = deployment.store === "nfs" ? STARTUP_MS : DATABASE_STARTUP_MS;
   // The request takes up to 3 s, and must end before the store is started again.
-  const delayMs = Math.min(3_000, ms - startupMs - 3_000);
+  const delay = sleep(Math.min(3_000, ms - startupMs - 3_000));
   // A client that gets no response to its pings disconnects, and then has no server that could refuse.
-  const refusal = sleep(delayMs).then(() => expectRefusal(["STORE_UNAVAILABLE", "UNREACHABLE"]));
-  await Promise.all([interrupt(deployment.storeServices, "kill", ms, startupMs), refusal]);
+  const whileDown = () => delay.then(() => expectRefusal(["STORE_UNAVAILABLE", "UNREACHABLE"]));
+  await interrupt(deployment.storeServices, "kill", ms, { startupMs, whileDown });
 }
 
 /** Loses the host of PostgreSQL's primary for good, and promotes the replica so that it serves after `ms`. */
