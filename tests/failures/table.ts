@@ -297,16 +297,15 @@ function dropAllPackets(ms: number): Pick<Trial, "inject"> & Partial<Trial> {
 const STORE_ROWS: readonly Row[] = [
   {
     failure: "The network drops all packets (local directory, managed etcd)",
-    heldLocks: "Kept for 20 s. Then holders are warned. On etcd, `distrilock lead` survives only 5 s.",
+    heldLocks: "Kept for 20 s. Then holders are warned. On etcd, a leader survives only 5 s.",
     newRequests: "Resume within {resume} of its end.",
     trials: [
       ...lasting([5], "all packets are dropped", [...LOCAL, ...MANAGED], dropAllPackets),
       ...lasting([8], "all packets are dropped", LOCAL, dropAllPackets),
-      // The CLI begins to stop its command after 10 s at the earliest, and etcd's election prolongs the
-      // outage by up to 3.5 s.
+      // A leader may be warned after 10 s, and etcd's election prolongs the outage by up to 4.5 s.
       ...lasting([8], "all packets are dropped", MANAGED, (ms) => ({
         ...dropAllPackets(ms),
-        except: /\.CLI\.leader$/,
+        keeps: ALL_BUT_LEADERS,
       })),
       ...lasting([12, 14, 20, 27], "all packets are dropped", [...LOCAL, ...MANAGED], dropAllPackets),
     ],

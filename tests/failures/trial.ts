@@ -57,8 +57,6 @@ export interface Trial {
   readonly stores: readonly Store[];
   /** The kinds of holder that must keep their locks. The others must be warned before theirs pass on. */
   readonly keeps: readonly Kind[];
-  /** Matches the names of holders that the row excepts from {@link keeps}. */
-  readonly except?: RegExp;
   /**
    * What becomes of the holders, if the fault is their own. Their locks must then be freed in time. A dead
    * holder gets no warning, and a frozen one gets it when it thaws.
@@ -244,18 +242,17 @@ async function judge(trial: Trial, holders: readonly Holder[], { takeovers }: Co
     const lateMs = (holder.warnedAtMs ?? Infinity) - unixMs;
     ok(lateMs < 0, `${holder.name} passed on ${lateMs} ms before the holder was warned`);
   }
-  const mustKeep = ({ kind, name }: Holder) => trial.keeps.includes(kind) && !trial.except?.test(name);
-  expectNone(lost.filter(mustKeep), "should have been kept, but was lost");
+  const promised = lost.filter(({ kind }) => trial.keeps.includes(kind));
+  expectNone(promised, "should have been kept, but was lost");
   const survivors = holders.filter((holder) => trial.loses?.includes(holder.kind) && !lost.includes(holder));
   expectNone(survivors, "should have been lost");
 
   // Only a confirmed release shows that the server has kept a lock too.
-  await Promise.all(
-    holders.filter(mustKeep).map(async (holder) => {
-      await holder.finish();
-      await eventually(`${holder.name} passes on`, () => takeovers.has(holder), HANDOVER_MS_MAX, 50);
-    }),
-  );
+  const kept = holders.filter(({ kind }) => trial.keeps.includes(kind));
+  await Promise.all(kept.map(async (holder) => {
+    await holder.finish();
+    await eventually(`${holder.name} passes on`, () => takeovers.has(holder), HANDOVER_MS_MAX, 50);
+  }));
   for (const [{ name, token }, takeover] of takeovers) {
     ok(takeover.token > token, `the token of ${name} went from ${token} to ${takeover.token}`);
   }
