@@ -26,7 +26,7 @@ const INTERVAL_MS = 1_000;
 const RECHECK_MS = 250;
 /** Long enough to set up a TLS connection on a slow network. */
 const CALL_MS = 4_000;
-/** Metrics are expensive for etcd to render, so they are read only for this long after a slow read. */
+/** Metrics are expensive for etcd to render, so they are read only for this long after a slow check. */
 const SUSPICION_MS = 10_000;
 
 export interface HostMonitorOptions {
@@ -48,7 +48,7 @@ export class HostMonitor implements Disposable {
   /** The client of the managed member. */
   readonly #own: GrpcCalls | undefined;
   readonly #closed = new AbortController();
-  #slowReadMs = -Infinity;
+  #slowCheckMs = -Infinity;
   #roundTripMs: number | undefined;
   #disk: { readonly metrics: MemberMetrics; readonly averageMs: number | undefined } | undefined;
 
@@ -96,6 +96,9 @@ export class HostMonitor implements Disposable {
       const sentMs = clock.now();
       const sample = await this.#checkMember(own);
       if (signal.aborted) return;
+      // A slow disk delays the status or the read, whichever meets a commit first. If only the read counted,
+      // a host could pass for fast, and receive the roles of one that is no slower.
+      if (clock.now() - sentMs > SLOW_MS / 2) this.#slowCheckMs = clock.now();
       this.#condition.addMember(sample, clock.now());
       const isCurrent = sample.state === "current";
       // After a timeout, the journal's client may have settled on the member of a slow host.
@@ -153,7 +156,7 @@ export class HostMonitor implements Disposable {
     if ("fault" in status) return { state: "down" };
     const id = status.memberId;
     if (!status.hasLeader) return { state: "leaderless", id };
-    return { state: await this.#read(own) ? "current" : "behind", id };
+    return { state: await own.isCurrent(this.#options.key) ? "current" : "behind", id };
   }
 
   async #measureNetwork(): Promise<number | undefined> {
@@ -188,20 +191,11 @@ export class HostMonitor implements Disposable {
     return await Promise.race([majority.promise, Promise.all(calls).then(() => false)]);
   }
 
-  /** A member with a slow disk serves reads late, because it applies the active daemon's heartbeats late. */
-  async #read(own: GrpcCalls): Promise<boolean> {
-    const { clock, key } = this.#options;
-    const sentMs = clock.now();
-    const hasRead = await own.isCurrent(key);
-    if (clock.now() - sentMs > SLOW_MS / 2) this.#slowReadMs = clock.now();
-    return hasRead;
-  }
-
   /** Resolves to the average time of the member's latest fsyncs, or to 0 if nothing suggests a slow disk. */
   async #measureDisk({ options }: GrpcCalls): Promise<number | undefined> {
     const before = this.#disk;
     this.#disk = undefined;
-    if (this.#options.clock.now() > this.#slowReadMs + SUSPICION_MS) return 0;
+    if (this.#options.clock.now() > this.#slowCheckMs + SUSPICION_MS) return 0;
     const metrics = await readMemberMetrics(options.endpoints[0]!, options);
     if (!metrics) return undefined;
     let averageMs = before?.averageMs;

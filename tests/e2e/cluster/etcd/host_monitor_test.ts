@@ -1,7 +1,8 @@
-// What a daemon concludes from its round trips to a real etcd.
+// What a daemon concludes from its round trips to etcd.
 import { deepEqual, equal } from "node:assert/strict";
 import { connect, createServer, type Socket } from "node:net";
 import { pipeline } from "node:stream/promises";
+import { mock } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { HostMonitor } from "../../../../server/cluster/host_monitor.ts";
 import type { HostSpeed } from "../../../../server/observe/host_condition.ts";
@@ -78,3 +79,34 @@ Deno.test(
     deepEqual(await speedAt(slow.url), { state: "slow", part: "network" });
   },
 );
+
+/** Serves the metrics of a member whose every fsync takes 700 ms. */
+function serveSlowDiskMetrics(): Deno.HttpServer<Deno.NetAddr> {
+  const name = "etcd_disk_wal_fsync_duration_seconds";
+  let count = 0;
+  return Deno.serve({ hostname: "127.0.0.1", port: 0, onListen() {} }, () => {
+    count++;
+    return new Response(`${name}_count ${count}\n${name}_sum ${0.7 * count}\n`);
+  });
+}
+
+// Which call waits for a real disk depends on when it meets a commit, so the member is scripted.
+for (const slowCall of ["status", "isCurrent"]) {
+  Deno.test(`[P-161] a slow disk is detected if it delays only the call ${slowCall}`, async () => {
+    await using metrics = serveSlowDiskMetrics();
+    const endpoint = `http://127.0.0.1:${metrics.addr.port}`;
+    using stack = new DisposableStack();
+    stack.defer(() => mock.restoreAll());
+    const results = { status: { endpoint, hasLeader: true }, isCurrent: true, members: [] };
+    for (const call of ["status", "isCurrent", "members"] as const) {
+      mock.method(GrpcCalls.prototype, call, () => sleep(call === slowCall ? 500 : 0, results[call]));
+    }
+    const calls = new GrpcCalls({ endpoints: [endpoint], callMs: 2_000 });
+    stack.defer(() => calls.close());
+    const options = { calls, isManaged: true, key: "a", clock: SYSTEM_CLOCK, log: SILENT_LOG };
+    using monitor = new HostMonitor(options);
+    let samples = 0;
+    await monitor.run(() => Promise.resolve(++samples === 6 ? monitor[Symbol.dispose]() : undefined));
+    deepEqual(monitor.speed, { state: "slow", part: "disk" });
+  });
+}
