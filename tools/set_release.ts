@@ -10,7 +10,7 @@
  * @module
  */
 import { execFileSync } from "node:child_process";
-import { existsSync } from "node:fs";
+import { globSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 import { parseArgs } from "node:util";
 
@@ -122,8 +122,8 @@ export function setRelease(root: string, version: string, newRepository?: string
 
 /** Records the fixtures of a new minor version, which the tests require. */
 function recordFixtures(root: string, version: string): void {
-  const folder = RECORDED + version.split(".", 2).join(".");
-  if (existsSync(`${root}/${folder}`)) return;
+  const folder = `${RECORDED}${version.split(".", 2).join(".")}-*`;
+  if (globSync(folder, { cwd: root }).length > 0) return;
   execFileSync(Deno.execPath(), ["run", "-A", "tests/support/compatibility/record.ts"], { cwd: root });
   console.log(`Recorded ${folder}. Add it to the commit.`);
 }

@@ -20,7 +20,7 @@ const FORMAT_PREFIX = "distrilock-backup-";
  * Raise the number with every change to the content, including a new field. Every earlier format must stay
  * readable.
  */
-const FORMAT = 1;
+export const FORMAT = 1;
 /** The largest backup, before and after compression. Half of what a JavaScript string can hold. */
 export const BACKUP_BYTES_MAX = 256 * 2 ** 20;
 

@@ -22,6 +22,7 @@ import {
   type RecordedEntry,
   type RequestRecord,
 } from "./entries.ts";
+import { FORMAT, upgradeHistory } from "./format.ts";
 import { groupOf, Ranking } from "./ranking.ts";
 
 /** The end of an unfinished entry. It lets one comparison select the entries of a time range. */
@@ -47,14 +48,6 @@ const IS_IN_RANGE = "(requested <= :until AND ended >= :since)";
  * How `top` and `overview` count a row. The other rows continue a hold or a wait that is counted elsewhere.
  */
 const COUNTS_AS = { nothing: 0, grant: 1, refusal: 2 } as const;
-
-/**
- * Raise it with every change to the tables or to what they contain. Files of every earlier release must stay
- * readable, so convert them before {@link SCHEMA} marks them with this number.
- */
-const FORMAT = 2;
-/** The format of the first release. */
-const FIRST_FORMAT = 2;
 
 // The large indexes cover the filters, so a search reads no entry. `by_group` also covers a ranking, and has
 // the order of its groups, so that nothing is sorted.
@@ -111,7 +104,7 @@ export class HistoryDatabase {
       // Exclusive locking lets the write-ahead log work without a memory-mapped file, which would kill the
       // whole process with SIGBUS on a disk error.
       this.#database.exec("PRAGMA locking_mode = EXCLUSIVE");
-      this.#checkFormat();
+      upgradeHistory(this.#database);
       this.#database.exec(SCHEMA);
       this.#database.function("readable", (name) => Number(this.#mayRead(name as string)));
       this.#database.function("escape_name", (name) => escapeName(name as string));
@@ -120,19 +113,6 @@ export class HistoryDatabase {
       this.close();
       throw error;
     }
-  }
-
-  #checkFormat(): void {
-    const { format, tables } = this.#all<{ format: number; tables: number }>(
-      "SELECT user_version AS format, (SELECT count(*) FROM sqlite_schema) AS tables FROM pragma_user_version",
-    )[0]!;
-    if ((format >= FIRST_FORMAT && format <= FORMAT) || (format === 0 && tables === 0)) return;
-    throw new Error(
-      `it was written by ${
-        format > FORMAT ? "a newer" : "an earlier"
-      } version, in format ${format}. This one ` +
-        `reads format ${FORMAT}. The file was left intact. Use that version, or move the file away.`,
-    );
   }
 
   /** The size of the data, without free pages and the log. */

@@ -1,12 +1,15 @@
 // This version reads what every earlier version has stored, and responds to its requests in the same way.
-// `tests/support/compatibility/record.ts` records the fixtures.
-import { deepEqual, equal, fail, match, ok, rejects } from "node:assert/strict";
+// `tests/support/compatibility/record.ts` records the fixtures. Those of PostgreSQL have their own test file.
+import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { Buffer } from "node:buffer";
-import { cpSync, readdirSync } from "node:fs";
+import { cpSync } from "node:fs";
 import { fileURLToPath } from "node:url";
-import { type Client, connect } from "../../client/mod.ts";
+import { connect } from "../../client/mod.ts";
 import { openHistory } from "../../server/history/open.ts";
-import type { Clock } from "../../server/runtime/clock.ts";
+import { checkData, checkJournal, laterClock } from "../support/compatibility/checks.ts";
+import { CURRENT_FIXTURE, FIXTURES, fixturesWith, storedFields } from "../support/compatibility/fixtures.ts";
+import { startOnNfs } from "../support/compatibility/nfs_daemon.ts";
+import { recordDirectory, recordEtcd } from "../support/compatibility/recorder.ts";
 import {
   type Exchange,
   Matcher,
@@ -15,106 +18,24 @@ import {
   STOPPED_CLOCK,
 } from "../support/compatibility/transcript.ts";
 import { startProcess } from "../support/daemon/command.ts";
-import {
-  type DaemonAddress,
-  startDaemon,
-  startOnEtcd,
-  temporaryDirectory,
-} from "../support/daemon/daemon.ts";
-import { connectRaw, type RawMessage } from "../support/daemon/raw_peer.ts";
+import { startDaemon, startOnEtcd, temporaryDirectory } from "../support/daemon/daemon.ts";
 import { FakeEtcd } from "../support/etcd/fake_etcd.ts";
+import { FakeNfs } from "../support/faults/fake_nfs.ts";
 
-const FIXTURES = fileURLToPath(new URL("../fixtures/compatibility", import.meta.url));
-const DAY_MS = 86_400_000;
 const LONE = { requires: "one server" } as const;
 /** The name is part of the format, so it is not imported. */
 const STATE = ".distrilock";
 
-/** Returns a clock that starts a minute after the recording. */
-function laterClock(): Clock {
-  const startMs = performance.now();
-  const now = () => performance.now() - startMs;
-  return { now, wallMs: () => RECORDED_AT_MS + 60_000 + now() };
+for (const { version, readJson } of fixturesWith("nfs.json")) {
+  Deno.test(`the NFS terms of version ${version} are restored`, async () => {
+    const [nfs, { files, ...holder }] = [new FakeNfs(), readJson("nfs.json")];
+    for (const name in files) nfs.files.set(name, { bytes: Uint8Array.fromBase64(files[name]) });
+    await using daemon = await startOnNfs(nfs, laterClock());
+    await checkJournal(daemon, holder);
+  });
 }
 
-/** Checks the values and the jobs, and that fencing tokens continue above `lastToken`. */
-async function checkData(daemon: DaemonAddress, client: Client, lastToken: number): Promise<void> {
-  await using lock = await client.acquire("value", { wait: 0 });
-  deepEqual(lock.value, { text: "größe ✓", valid: true });
-  ok(lock.token > lastToken, "fencing tokens increase");
-
-  const [due, nextDue] = [Date.UTC(2027, 0, 4, 2), Date.UTC(2027, 0, 5, 2)];
-  const daily = { schedule: "0 3 * * *", tz: "Europe/Berlin" };
-  const run = { due, attempt: 1, start: RECORDED_AT_MS, by: "app@app1" };
-  const success = { ...run, outcome: "succeeded" };
-  new Matcher().check(await client.jobs(), [
-    {
-      name: "job/failed",
-      status: "failed",
-      ...daily,
-      nextDue,
-      runs: [{ ...run, exitCode: 3, error: "disk full" }],
-    },
-    { name: "job/paused", status: "paused", every: 3_600_000, pausedAt: RECORDED_AT_MS },
-    { name: "job/registered", status: "ok", ...daily, nextDue, runs: [] },
-    { name: "job/succeeded", status: "ok", ...daily, nextDue, lastSuccess: success, runs: [success] },
-  ], "jobs");
-  // The client library would send the real time.
-  await using peer = await connectRaw(daemon, "tcp");
-  let id = 1;
-  for (const [name, expected] of Object.entries({ failed: 2, registered: 1, succeeded: "succeeded" })) {
-    const { lock } = await peer.request({ id: ++id, op: "acquire", name: `job/${name}` });
-    const { attempt, skipped } = await peer.request({ id: ++id, op: "startJob", lock, ...daily });
-    equal(attempt ?? skipped, expected, name);
-  }
-}
-
-/** Checks everything in a journal. `holder` has the recorded secrets and tokens. */
-async function checkJournal(daemon: DaemonAddress, { resume, held, lease }: RawMessage): Promise<void> {
-  await using client = await connect(daemon.url);
-  // A directory from another boot starts with a pause.
-  await client.administrator.resumeGrants();
-  await checkData(daemon, client, lease.token);
-  for (const name of ["held", "minimum", "lease", "shared/a", "shared/b"]) {
-    await rejects(client.acquire(name, { wait: 0 }), { code: "BUSY" }, name);
-  }
-  await rejects(client.acquire("tree/below", { wait: 0, tree: true }), { code: "BUSY" });
-  await client.request("past", { wait: 0 }, () => {});
-  await client.request("shared/b", { wait: 0, mode: "PR" }, () => {});
-  equal(await client.request("pool", { wait: 0, slots: 2 }, ({ slot }) => slot), 1);
-  for (const name of ["minimum", "lease", "shared/a"]) {
-    const { expires = NaN } = (await client.who(name)).held[0] ?? fail(name);
-    ok(
-      Math.abs(expires - RECORDED_AT_MS - DAY_MS) < 600_000,
-      `${name} expires after a day, not at ${expires}`,
-    );
-  }
-  new Matcher().check(await client.who("held"), {
-    held: [{
-      mode: "EX",
-      reason: "rebill",
-      labels: { team: "billing" },
-      client: { name: "app", host: "app1" },
-    }],
-    waiting: [{ reason: "first" }, { reason: "second" }],
-  }, "who");
-
-  await using peer = await connectRaw(daemon, "tcp", { hello: false });
-  const hello = await peer.request({ id: 100, op: "hello", version: 1, resume });
-  deepEqual([hello.resumed, hello.grace], [true, DAY_MS]);
-  equal((await peer.request({ id: 101, op: "verify", lock: held.lock })).token, held.token);
-  const current = await peer.request({ id: 102, op: "getLease", ...lease });
-  deepEqual([current.token, current.attempt, current.ttl], [lease.token, 2, DAY_MS]);
-  const stale = await peer.request({ id: 103, op: "startAttempt", ...lease, attempt: 1 });
-  equal(stale.ok, false, "an earlier attempt is refused");
-  ok((await peer.request({ id: 104, op: "release", lock: held.lock })).ok);
-  equal((await client.who("held")).held[0]?.reason, "first");
-}
-
-for (const version of readdirSync(FIXTURES)) {
-  const folder = `${FIXTURES}/${version}`;
-  const readJson = (name: string) => JSON.parse(Deno.readTextFileSync(`${folder}/${name}`));
-
+for (const { version, folder, readJson } of fixturesWith("directory.json")) {
   Deno.test(`the lock directory of version ${version} is restored`, async () => {
     using directory = temporaryDirectory();
     cpSync(`${folder}/directory`, `${directory.path}/${STATE}`, { recursive: true });
@@ -154,7 +75,7 @@ for (const version of readdirSync(FIXTURES)) {
     await using client = await connect(daemon.url);
     const [app, rival] = ["app", "rival"].map((name) => ({ name, host: "app1" }));
     const times = { requested: RECORDED_AT_MS, granted: RECORDED_AT_MS, ended: RECORDED_AT_MS };
-    const { token } = readJson("directory.json").held;
+    const { held: { token }, sequel } = readJson("directory.json");
     const entriesByName = {
       "past": [
         { outcome: "converted", mode: "PR", client: app, ...times },
@@ -172,6 +93,10 @@ for (const version of readdirSync(FIXTURES)) {
     for (const [name, entries] of Object.entries(entriesByName)) {
       new Matcher().check((await client.history({ name })).entries, entries, name);
     }
+    if (sequel) {
+      const { entries } = await client.history({ name: "minimum", client: "earlier" });
+      deepEqual(entries.map(({ outcome, why }) => [outcome, why]), [["superseded", undefined]]);
+    }
     deepEqual((await client.history({ token })).entries.map(({ name }) => name), ["held"]);
   });
 
@@ -179,13 +104,25 @@ for (const version of readdirSync(FIXTURES)) {
     await using daemon = await startDaemon({ ...LONE, clock: STOPPED_CLOCK });
     await using peers = new Peers(daemon);
     const matcher = new Matcher();
-    for (const [index, line] of Deno.readTextFileSync(`${folder}/wire.jsonl`).trim().split("\n").entries()) {
+    const transcript = Deno.readTextFileSync(`${folder}/wire.jsonl`);
+    // The changelog lists this rename in the response to `hello`, which predates the stable protocol.
+    const expected = version.startsWith("b24e7bcc")
+      ? transcript.replace(/("session":"[^\n]*?)"heartbeatMs"/g, '$1"heartbeat"')
+      : transcript;
+    for (const [index, line] of expected.trim().split("\n").entries()) {
       const exchange: Exchange = JSON.parse(line);
       const response = await peers.run({ ...exchange, request: matcher.translate(exchange.request) });
       matcher.check(response, exchange.response, `line ${index + 1}: response`);
     }
   });
 }
+
+Deno.test("the journal and the history have the fields of this format's fixtures, or need a new number", async () => {
+  using scratch = temporaryDirectory();
+  await recordDirectory(scratch.path);
+  await recordEtcd(scratch.path);
+  deepEqual(storedFields(scratch.path), storedFields(`${FIXTURES}/${CURRENT_FIXTURE}`));
+});
 
 Deno.test("this version has fixtures, which the recorder refuses to overwrite", async () => {
   const script = fileURLToPath(new URL("../support/compatibility/record.ts", import.meta.url));

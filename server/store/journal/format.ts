@@ -18,9 +18,10 @@ export interface Format {
 
 /**
  * Raise the number with every change to what any store keeps, including a new field. Every earlier format
- * must stay readable. A daemon marks the store with its own format before it writes any record.
+ * must stay readable (`upgrade.ts`). A daemon marks the store with its own format before it writes any
+ * record.
  */
-export const FORMAT: Format = { format: 1, version: SOFTWARE_VERSION };
+export const FORMAT: Format = { format: 2, version: SOFTWARE_VERSION };
 
 /** A journal that this daemon must not serve. A daemon with peers stays up, and logs `event`. */
 export abstract class JournalError extends Error {

@@ -15,6 +15,7 @@ import {
   type SavedRequest,
   type SavedSession,
 } from "./records.ts";
+import { upgradeRecord } from "./upgrade.ts";
 
 /** A session in a journal. */
 export interface ReplayedSession {
@@ -44,7 +45,8 @@ export class Replay {
    * Applies one record. A record without a value is a deletion. Requests of unknown sessions are ignored.
    * Throws a NewerFormatError.
    */
-  apply(record: object): void {
+  apply(stored: object): void {
+    const record = upgradeRecord(stored);
     checkRecord(record);
     if (!isEntry(record)) {
       const rows = getOrCreate(this.maps, record.map, () => new Map());

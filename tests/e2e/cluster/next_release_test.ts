@@ -23,7 +23,7 @@ const NUMBERS = {
   "server/store/journal/format.ts": "FORMAT: Format = { format: ",
   "server/store/election.ts": "LINK = { link: ",
   "server/backup/format.ts": "const FORMAT = ",
-  "server/history/database.ts": "const FORMAT = ",
+  "server/history/format.ts": "const FORMAT = ",
   "client/protocol/version.ts": "PROTOCOL_VERSION = ",
 };
 

@@ -115,7 +115,7 @@ Deno.test("set-release can be repeated, and needs a changelog entry for a new ve
 Deno.test("set-release makes a second release, at another address", async () => {
   write("CHANGELOG.md", read("CHANGELOG.md").replace("## ", "## Unreleased\n\n## "));
   await release("--version", "1.100.0", "--repository", SECOND!);
-  const excluded = [":!*_test.ts", ":!tests/fixtures/compatibility/1.99/"];
+  const excluded = [":!*_test.ts", ":!tests/fixtures/compatibility/1.99-*"];
   equal(await grep("-liE", "1\\.99\\.0|first-owner", "--", ...excluded), "CHANGELOG.md\n");
   match(read("CHANGELOG.md"), /^## 1\.100\.0 \(\d{4}-\d\d-\d\d\)\n\n## 1\.99\.0 \(\d{4}-/m);
 });

@@ -1,193 +1,21 @@
 /**
- * Records the fixtures of this minor version: `deno run -A tests/support/compatibility/record.ts`. Before a
- * release, add its new operations and records to the scenario. Never change a released version's folder.
+ * Records the fixtures of this version: `deno run -A tests/support/compatibility/record.ts`. It needs
+ * PostgreSQL. Add new operations and records to `scenario.ts` first. Never change an existing folder.
  *
  * @module
  */
-import { Buffer } from "node:buffer";
 import { cpSync, existsSync } from "node:fs";
-import { fileURLToPath } from "node:url";
-import { connect } from "../../../client/mod.ts";
-import { SOFTWARE_VERSION } from "../../../client/protocol/version.ts";
-import { openHistory } from "../../../server/history/open.ts";
-import { PRIVATE_DIRECTORY } from "../../../server/store/directory/local/owner.ts";
-import { decodeLines, encodeLine } from "../../../server/store/journal/codec.ts";
-import { startDaemon, startOnEtcd, temporaryDirectory } from "../daemon/daemon.ts";
-import type { RawMessage } from "../daemon/raw_peer.ts";
-import { FakeEtcd } from "../etcd/fake_etcd.ts";
-import { type Exchange, Peers, STOPPED_CLOCK } from "./transcript.ts";
+import { temporaryDirectory } from "../daemon/daemon.ts";
+import { CURRENT_FIXTURE, FIXTURES } from "./fixtures.ts";
+import { recordDirectory, recordEtcd, recordNfs, recordPostgres } from "./recorder.ts";
 
-const DAY_MS = 86_400_000;
-const DAILY = { schedule: "0 3 * * *", tz: "Europe/Berlin" };
-const OPTIONS = { clock: STOPPED_CLOCK, flags: ["--server-name=lock1"] };
-
-/** Sends requests, and keeps their transcript. */
-class Recording {
-  readonly exchanges: Exchange[] = [];
-  readonly #peers: Peers;
-  #id = 0;
-
-  constructor(peers: Peers) {
-    this.#peers = peers;
-  }
-
-  async exchange(exchange: Exchange): Promise<RawMessage> {
-    const response = await this.#peers.run(exchange);
-    this.exchanges.push({ ...exchange, response });
-    return response;
-  }
-
-  call(peer: string, op: string, fields: object = {}): Promise<RawMessage> {
-    return this.exchange({ peer, request: { id: ++this.#id, op, ...fields }, response: true });
-  }
-
-  /** Queues a request for a lock. The ping shows that the server has received it. */
-  async wait(peer: string, fields: object): Promise<void> {
-    await this.exchange({ peer, request: { id: ++this.#id, op: "acquire", ...fields } });
-    await this.call(peer, "ping");
-  }
-
-  async rest(line: string, body?: object, key?: string): Promise<RawMessage> {
-    return (await this.exchange({ peer: "rest", request: { line, body, key } })).body;
-  }
-}
-
-/** Requests that leave no lock behind. */
-async function recordPassingLocks(wire: Recording): Promise<void> {
-  const { lock } = await wire.call("app", "acquire", { name: "past", mode: "PR", ttl: 60_000 });
-  await wire.call("app", "convert", { lock, mode: "EX" });
-  await wire.call("app", "renew", { lock, ttl: 90_000 });
-  await wire.call("app", "verify", { lock });
-  await wire.call("rival", "acquire", { name: "past", wait: 0 });
-  await wire.wait("rival", { name: "past" });
-  const [holder] = (await wire.call("rival", "who", { name: "past" })).held;
-  await wire.call("rival", "break", { name: "past", token: holder.token, reason: "stuck" });
-  await wire.exchange({ peer: "app", response: true });
-  const granted = await wire.exchange({ peer: "rival", response: true });
-  await wire.call("rival", "release", { lock: granted.lock });
-  await wire.call("rival", "release", { lock: granted.lock });
-
-  const grant = await wire.rest("POST /v1/locks", { name: "value", ttl: 60_000 });
-  await wire.rest("POST /v1/locks", { name: "value", ttl: 60_000, wait: 0 });
-  await wire.rest(`POST /v1/locks/${grant.lock}/renew`, { ttl: 90_000 }, grant.key);
-  await wire.rest(`POST /v1/locks/${grant.lock}/verify`, {}, grant.key);
-  const { version } = await wire.rest(`GET /v1/locks/${grant.lock}`, undefined, grant.key);
-  await wire.rest(`PUT /v1/locks/${grant.lock}/value`, { value: "größe ✓", version }, grant.key);
-  await wire.rest(`DELETE /v1/locks/${grant.lock}`, undefined, grant.key);
-}
-
-async function recordJobs(wire: Recording): Promise<void> {
-  await wire.call("app", "jobPeriod", DAILY);
-  await wire.call("app", "registerJob", { name: "job/registered", ...DAILY });
-  for (const outcome of ["succeeded", "failed"]) {
-    const { lock } = await wire.call("app", "acquire", { name: `job/${outcome}`, kind: "job" });
-    await wire.call("app", "startJob", { lock, ...DAILY });
-    await wire.call("app", "finishJob", {
-      lock,
-      outcome,
-      ...outcome === "failed" && { exitCode: 3, error: "disk full" },
-    });
-    await wire.call("app", "release", { lock });
-  }
-  await wire.call("app", "registerJob", { name: "job/paused", every: 3_600_000 });
-  await wire.rest("POST /v1/jobs/pause?name=job/paused");
-  await wire.rest("GET /v1/jobs?name=job/failed");
-  await wire.call("app", "jobs");
-}
-
-/** Leaves one record of each kind. Returns what a holder needs to use its locks after a restart. */
-async function recordScenario(wire: Recording) {
-  const hello = (name: string) =>
-    wire.call(name, "hello", { version: 1, client: { name, host: "app1" }, grace: DAY_MS });
-  const { session, secret } = await hello("app");
-  await hello("rival");
-  await recordPassingLocks(wire);
-  await recordJobs(wire);
-  const minimum = await wire.call("app", "acquire", { name: "minimum", atLeast: DAY_MS });
-  await wire.call("app", "release", { lock: minimum.lock });
-  const held = await wire.call("app", "acquire", {
-    name: "held",
-    reason: "rebill",
-    labels: { team: "billing" },
-  });
-  // This write is large enough to be compressed in etcd.
-  await wire.call("app", "set", { lock: held.lock, value: "\u0001".repeat(400) });
-  await wire.call("app", "acquire", { names: ["shared/a", "shared/b"], mode: "PR", maxHold: DAY_MS });
-  await wire.call("app", "acquire", { name: "pool", slots: 2 });
-  await wire.call("app", "acquire", { name: "tree", tree: true });
-  await wire.wait("rival", { name: "held", reason: "second" });
-  await wire.wait("rival", { name: "held", reason: "first", priority: 5 });
-  const lease = { name: "lease", key: "lease-key-0123456789" };
-  const { token } = await wire.call("app", "lease", { ...lease, ttl: DAY_MS });
-  const attempt = await wire.call("app", "startAttempt", { ...lease, token, attempt: 2 });
-  await wire.rest("GET /v1/who?name=held");
-  await wire.rest("GET /v1/names?prefix=shared/");
-  await wire.call("app", "list", { prefix: "pool" });
-  await wire.call("app", "explain", { name: "held" });
-  return {
-    resume: { session, secret },
-    held: { lock: held.lock, token: held.token },
-    lease: { ...lease, token: attempt.token },
-  };
-}
-
-function writeJson(path: string, value: object): void {
-  Deno.writeTextFileSync(path, `${JSON.stringify(value, null, 2)}\n`);
-}
-
-/** Within the boot that wrote a journal, its locks would expire as the host's uptime grows. */
-function eraseBootId(path: string): void {
-  const erase = (record: { bootId?: string }) =>
-    record.bootId ? { ...record, bootId: record.bootId.replace(/\w/g, "0") } : record;
-  const lines = [...decodeLines(Deno.readFileSync(path))];
-  Deno.writeFileSync(
-    path,
-    Buffer.concat(lines.map(({ records, offset }) => encodeLine(records!.map(erase), offset))),
-  );
-}
-
-async function recordDirectory(folder: string): Promise<void> {
-  using directory = temporaryDirectory();
-  const state = `${directory.path}/${PRIVATE_DIRECTORY}`;
-  {
-    await using daemon = await startDaemon({ ...OPTIONS, directory: directory.path, openHistory });
-    await using peers = new Peers(daemon);
-    const wire = new Recording(peers);
-    writeJson(`${folder}/directory.json`, await recordScenario(wire));
-    Deno.writeTextFileSync(
-      `${folder}/wire.jsonl`,
-      wire.exchanges.map((each) => `${JSON.stringify(each)}\n`).join(""),
-    );
-    // Copy the files of the running daemon, as a crash would leave them.
-    for (const name of ["journal", "owner", "settings", "tokens"]) {
-      cpSync(`${state}/${name}`, `${folder}/directory/${name}`);
-    }
-    eraseBootId(`${folder}/directory/journal`);
-    await using client = await connect(daemon.url, { name: "admin", host: "app1" });
-    Deno.writeFileSync(`${folder}/backup.gz`, (await client.administrator.backup()).file);
-  }
-  cpSync(`${state}/history.db`, `${folder}/history.db`);
-}
-
-async function recordEtcd(folder: string): Promise<void> {
-  const etcd = new FakeEtcd();
-  await using daemon = await startOnEtcd({ ...OPTIONS, etcd });
-  await using peers = new Peers(daemon);
-  const holder = await recordScenario(new Recording(peers));
-  await daemon.daemon.stop();
-  const keys = etcd.keys().map((key) => [key, Buffer.from(etcd.get(key)!.value).toString("base64")]);
-  writeJson(`${folder}/etcd.json`, { ...holder, keys: Object.fromEntries(keys) });
-}
-
-const version = SOFTWARE_VERSION.split(".", 2).join(".");
-const folder = fileURLToPath(new URL(`../../fixtures/compatibility/${version}`, import.meta.url));
+const folder = `${FIXTURES}/${CURRENT_FIXTURE}`;
 if (existsSync(folder)) {
   console.error(
-    `Cannot record version ${version}: ${folder} exists, and later versions must read it unchanged.`,
+    `Cannot record version ${CURRENT_FIXTURE}: ${folder} exists, and later versions must read it unchanged.`,
   );
   Deno.exit(1);
 }
 using scratch = temporaryDirectory();
-await recordDirectory(scratch.path);
-await recordEtcd(scratch.path);
+for (const record of [recordDirectory, recordEtcd, recordNfs, recordPostgres]) await record(scratch.path);
 cpSync(scratch.path, folder, { recursive: true });

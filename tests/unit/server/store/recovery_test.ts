@@ -105,7 +105,10 @@ for (const [what, record] of Object.entries(UNKNOWN_RECORDS)) {
 }
 
 const OTHER_HEADERS: Record<string, { header: object; error: RegExp }> = {
-  newer: { header: { format: 2, version: "3.1.4" }, error: /newer version: distrilock 3\.1\.4, in format 2/ },
+  newer: {
+    header: { format: 99, version: "3.1.4" },
+    error: /newer version: distrilock 3\.1\.4, in format 99/,
+  },
   earlier: { header: { atMs: 0 }, error: /an earlier version, from before 0\.1\.0/ },
 };
 
@@ -125,11 +128,11 @@ for (const [age, { header, error }] of Object.entries(OTHER_HEADERS)) {
 Deno.test("[I-23] a daemon stays up and writes nothing if etcd's head is newer, and repair refuses it", async () => {
   await using cluster = new TestCluster();
   await (await cluster.start()).daemon.stop();
-  cluster.etcd.set(KEYS.head, encodeValue({ ...headOf(cluster), format: 2, version: "3.1.4" }));
+  cluster.etcd.set(KEYS.head, encodeValue({ ...headOf(cluster), format: 99, version: "3.1.4" }));
   const { revision } = cluster.etcd;
 
   const { rest } = await cluster.start();
-  match((await tryLock(rest, "a")).body.detail, /newer version: distrilock 3\.1\.4, in format 2/);
+  match((await tryLock(rest, "a")).body.detail, /newer version: distrilock 3\.1\.4, in format 99/);
   await cluster.logged("store.newer_format");
   await rejects(repairKv(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, { tokensAbove: 1 }), /newer version/);
   equal(cluster.etcd.revision, revision);

@@ -210,7 +210,7 @@ Deno.test("[I-21] a segment that is shorter than the last heartbeat says is dama
 
 Deno.test("[I-23] a newer format is refused, and repair takes no term", async () => {
   const { nfs } = await writeJournal("two");
-  nfs.files.get("2")!.bytes.set(encodeLine([{ format: 2, version: "3.1.4" }]), 4_096);
+  nfs.files.get("2")!.bytes.set(encodeLine([{ format: 99, version: "3.1.4" }]), 4_096);
 
   await rejects(nfs.inspect(), /newer version: distrilock 3\.1\.4/);
   await rejects(repairNfs(nfs.threads(), DIRECTORY, { tokensAbove: 1 }), /newer version/);
