@@ -78,6 +78,7 @@ import { type Daemons, Sessions } from "./session/sessions.ts";
 import type { Term } from "./store/election.ts";
 import type { LockFiles, LockFilesHost } from "./store/directory/lock_files/lock_files.ts";
 import { type RestoredSession, Store } from "./store/store.ts";
+import { storeIdOf } from "./store/store_id.ts";
 
 /** Longest delay of the service's single timer, in milliseconds. */
 const TIMER_MS_MAX = 60_000;
@@ -275,7 +276,12 @@ export class Service {
       history: this.#startHistory(),
       backups: new Backups({ sessions, records: jobs.records, serverName: context.serverName, log }),
     });
-    const protocols = createProtocols(context, { sessions, dispatcher, leases });
+    const protocols = createProtocols(context, {
+      sessions,
+      dispatcher,
+      leases,
+      storeId: storeIdOf(keySecret),
+    });
     this.#protocols = { ...protocols, original: opened.createProxy ?? protocols.original };
   }
 
@@ -756,7 +762,7 @@ function throttledAudit(audit: Audit, throttle: Throttle): (event: string, field
 
 function createProtocols(
   { serverName, limits }: ServiceContext,
-  parts: Pick<NativeOptions, "sessions" | "dispatcher" | "leases">,
+  parts: Pick<NativeOptions, "sessions" | "dispatcher" | "leases" | "storeId">,
 ): Protocols {
   const { sessions } = parts;
   const { frameBytesMax, locksPerSessionMax, textSilenceMs, heartbeatMs } = limits;

@@ -115,6 +115,7 @@ export const EXIT_CODE_BY_ERROR: { readonly [C in ErrorCode]: number } = {
   UNREACHABLE: EXIT_CODES.unreachable,
   DRAINING: EXIT_CODES.unreachable,
   STORE_UNAVAILABLE: EXIT_CODES.unreachable,
+  STORE_MISMATCH: EXIT_CODES.unreachable,
   UNSUPPORTED: EXIT_CODES.unreachable,
   INTERNAL: EXIT_CODES.unreachable,
   BAD_REQUEST: EXIT_CODES.usage,

@@ -188,6 +188,8 @@ export const OPERATIONS = {
       validFor: "ms?",
       /** Set while the daemon's store is unavailable ([P-106]). */
       storeUnavailable: "true?",
+      /** The same at all daemons of one store. Absent if the daemon does not know its store ([P-185]). */
+      storeId: "text?",
       /** The granted grace period in ms, which may be less than requested. Absent if there is none. */
       grace: "ms?",
       /** The credential for resuming. Sent only for a new session with a grace period. */

@@ -52,6 +52,7 @@ export interface NativeOptions {
   readonly dispatcher: Dispatcher;
   readonly leases: Leases;
   readonly server: HelloResponse["server"];
+  readonly storeId?: string | undefined;
   readonly limits: HelloResponse["limits"];
   /** The heartbeat interval of sessions without a grace period. 0 disables their heartbeats. */
   readonly heartbeatMs: number;
@@ -284,6 +285,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       grace: graceMs || undefined,
       validFor: validForMs,
       storeUnavailable: sessions.store.available ? undefined : true,
+      storeId: this.#options.storeId,
       ...more,
     });
     this.#channel.send(frame, {

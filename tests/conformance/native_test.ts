@@ -13,7 +13,8 @@ rule("[P-10] hello opens a session and returns the version, guarantee and limits
     client: { name: "a", host: "h", pid: 7 },
   });
   match(response.session, /^[A-Za-z0-9_-]{16}$/);
-  deepEqual({ ...response, session: "", server: "", now: 0 }, {
+  deepEqual({ ...response, session: "", server: "", storeId: "", now: 0 }, {
+    storeId: "",
     id: 1,
     ok: true,
     version: 1,

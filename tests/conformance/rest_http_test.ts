@@ -128,6 +128,7 @@ Deno.test("[H-2] every error code has its documented status and a problem docume
     STORE_UNAVAILABLE: 503,
     UNSUPPORTED: 501,
     UNREACHABLE: 503,
+    STORE_MISMATCH: 503,
     INTERNAL: 500,
   };
   deepEqual(STATUS_OF, statuses);

@@ -29,6 +29,7 @@ export const STATUS_OF: Readonly<Record<ErrorCode, number>> = {
   STORE_UNAVAILABLE: 503,
   UNSUPPORTED: 501,
   UNREACHABLE: 503,
+  STORE_MISMATCH: 503,
   INTERNAL: 500,
 };
 
