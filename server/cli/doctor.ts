@@ -15,7 +15,7 @@ import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import { isSystemError } from "../runtime/system_error.ts";
 import { loadDatabase } from "../cluster/database.ts";
 import type { Database } from "../cluster/join.ts";
-import { type Config, configOf, locationOf, type ReadVariable } from "../config/config.ts";
+import { type Config, locationOf } from "../config/config.ts";
 import { configOptions } from "../config/options.ts";
 import { checkDirectory, type SecondProcessResult } from "../observe/checks/directory.ts";
 import { type Finding, formatReport, worstOf } from "../observe/checks/finding.ts";
@@ -23,6 +23,7 @@ import { checkContents } from "../observe/checks/local.ts";
 import { KvFault } from "../store/kv/calls.ts";
 import { isKvDamaged } from "../store/kv/repair.ts";
 import { SharingError } from "../store/directory/errors.ts";
+import { processConfig } from "./process_config.ts";
 import { isDirectoryDamaged } from "./repair.ts";
 
 /**
@@ -32,11 +33,10 @@ import { isDirectoryDamaged } from "./repair.ts";
  */
 export async function runDoctor(
   argv: readonly string[],
-  env: ReadVariable,
 ): Promise<{ readonly text: string; readonly exitCode: number }> {
   const options = [OUTPUT_OPTION, ...configOptions()];
   const args = new ParsedArgs(argv, { name: "doctor", operands: "", options });
-  const config = configOf(args, env, Deno.readTextFileSync);
+  const config = processConfig(args);
   const database = await loadDatabase(config);
   const findings = database
     ? await examineDatabase(database, config)

@@ -9,7 +9,7 @@
  */
 import { setTimeout as sleep } from "node:timers/promises";
 import { parseTokenFloor } from "../../client/cli/backup.ts";
-import { EXIT_CODES, type ParsedArgs } from "../../client/cli/command.ts";
+import { EXIT_CODES, ParsedArgs } from "../../client/cli/command.ts";
 import { durationText } from "../../client/protocol/duration.ts";
 import { printData, printMessage } from "../../client/cli/output.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
@@ -26,8 +26,9 @@ import {
   type LogOptions,
 } from "../runtime/log.ts";
 import { checkDenoVersion, isSystemError, TlsFilesError } from "../runtime/system_error.ts";
-import { type Config, configOf, managedCluster, peerAddressOf, readConfig } from "../config/config.ts";
+import { type Config, managedCluster, peerAddressOf } from "../config/config.ts";
 import { FileWatch } from "../config/file_watch.ts";
+import { configOptions } from "../config/options.ts";
 import { hasPostgresPassword } from "../config/postgres_url.ts";
 import { Daemon, type DaemonOptions } from "../daemon.ts";
 import { UnsupportedDirectoryError } from "../observe/checks/directory.ts";
@@ -43,6 +44,7 @@ import { AccessKeysFileError } from "../auth/access_keys.ts";
 import { KvFault } from "../store/kv/calls.ts";
 import { EarlierFormatError, JournalError } from "../store/journal/format.ts";
 import { DirectoryError } from "../store/directory/errors.ts";
+import { processConfig, readEnvironment } from "./process_config.ts";
 
 /** Exit code after an internal error. */
 const EXIT_INTERNAL_ERROR = 70;
@@ -65,7 +67,9 @@ const CREDENTIALS_POLL_MS = 1_000;
  */
 export async function serve(
   argv: readonly string[],
-  config: Config = readConfig(argv, readEnvironment, Deno.readTextFileSync),
+  config: Config = processConfig(
+    new ParsedArgs(argv, { name: "serve", operands: "", options: configOptions() }),
+  ),
 ): Promise<number> {
   // Report a missing --peer-address before anything has started.
   if (config.etcd) peerAddressOf(config);
@@ -149,7 +153,7 @@ function warnOfExposedSecrets(argv: readonly string[], log: Log): void {
 export async function doctor(argv: readonly string[]): Promise<number> {
   return await reportStartErrors(async () => {
     const { runDoctor } = await import("./doctor.ts");
-    const { text, exitCode } = await runDoctor(argv, readEnvironment);
+    const { text, exitCode } = await runDoctor(argv);
     await printData(text);
     return exitCode;
   });
@@ -159,7 +163,7 @@ export async function doctor(argv: readonly string[]): Promise<number> {
 export async function repair(args: ParsedArgs): Promise<number> {
   return await reportStartErrors(async () => {
     const { runRepair } = await import("./repair.ts");
-    const config = configOf(args, readEnvironment, Deno.readTextFileSync);
+    const config = processConfig(args);
     const cause = args.has("rolled-back") ? "rollback" : undefined;
     const tokensAbove = parseTokenFloor(args.text("tokens-above"));
     await printData(await runRepair(config, { cause, tokensAbove }));
@@ -226,12 +230,6 @@ function isStartError(error: unknown): error is Error {
     Deno.errors.NotCapable,
   ];
   return kinds.some((kind) => error instanceof kind) || isSystemError(error);
-}
-
-/** Reads an environment variable, treating it as unset if `--allow-env` does not cover it. */
-function readEnvironment(variable: string): string | undefined {
-  const { state } = Deno.permissions.querySync({ name: "env", variable });
-  return state === "granted" ? Deno.env.get(variable) : undefined;
 }
 
 /**

@@ -6,6 +6,7 @@
  */
 import { posix, win32 } from "node:path";
 import { ParsedArgs, UsageError } from "../../client/cli/command.ts";
+import { isPlainPath, maskCredentials } from "../../client/protocol/secrets.ts";
 import {
   addressQuota,
   completeLimits,
@@ -15,6 +16,7 @@ import {
 } from "../runtime/limits.ts";
 import { clientUrl, hostName, listenHost, type ManagedCluster, otherHosts } from "./managed_cluster.ts";
 import {
+  CONFIG,
   configOptions,
   flagOf,
   isLoopback,
@@ -25,6 +27,7 @@ import {
   OPTIONS,
   PEER_PORT,
   type ValueFormat,
+  variableOf,
 } from "./options.ts";
 import { describePostgres, parsePostgresUrl, type PostgresSettings } from "./postgres_url.ts";
 
@@ -42,6 +45,8 @@ export type Config =
     readonly storeKind: StoreKind;
     /** Empty on other stores. */
     readonly directory: string;
+    /** Whether no option has chosen the store. */
+    readonly hasDefaultDirectory: boolean;
     /** The parts of `postgres`. */
     readonly postgresSettings: PostgresSettings | undefined;
     readonly limits: Limits;
@@ -52,9 +57,12 @@ export type Config =
 /** Looks up an environment variable. */
 export type ReadVariable = (name: string) => string | undefined;
 
+/** Reads a file, or throws an OS error. */
+type ReadText = (path: string) => string;
+
 /**
  * Reads the configuration of `distrilock serve`. `argv` holds the arguments after the subcommand, `env` looks
- * up environment variables (empty means unset), and `readText` reads the `--config` file.
+ * up environment variables (empty means unset), and `readText` reads files such as that of `--config`.
  *
  * ```ts
  * import { deepEqual, equal } from "node:assert/strict";
@@ -70,7 +78,7 @@ export type ReadVariable = (name: string) => string | undefined;
 export function readConfig(
   argv: readonly string[],
   env: ReadVariable,
-  readText: (path: string) => string,
+  readText: ReadText,
 ): Config {
   return configOf(
     new ParsedArgs(argv, { name: "serve", operands: "", options: configOptions() }),
@@ -80,18 +88,19 @@ export function readConfig(
 }
 
 /** Like {@link readConfig}, but takes parsed arguments. */
-export function configOf(args: ParsedArgs, env: ReadVariable, readText: (path: string) => string): Config {
-  const variable = (key: string) => `DISTRILOCK_${flagOf(key).slice(2).replaceAll("-", "_").toUpperCase()}`;
-  const path = args.text("config") ?? (env(variable("config")) || undefined);
-  const file = path === undefined ? undefined : readFile(path, readText);
+export function configOf(args: ParsedArgs, env: ReadVariable, readText: ReadText): Config {
+  const path = configPath(args, env, readText);
+  const file = path === null ? undefined : readFile(path, readText);
   const given = (key: string): RawValue | undefined => {
     const flags = args.texts(flagOf(key).slice(2));
     if (flags.length > 0) return { source: flagOf(key), texts: flags };
-    const text = env(variable(key));
-    return text ? { source: variable(key), texts: [text] } : file?.get(key);
+    const text = env(variableOf(key));
+    return text ? { source: variableOf(key), texts: [text] } : file?.get(key);
   };
   const read = (options: Readonly<Record<string, Option<unknown>>>) =>
-    Object.fromEntries(Object.entries(options).map(([key, option]) => [key, valueOf(option, given(key))]));
+    Object.fromEntries(
+      Object.entries(options).map(([key, option]) => [key, checkedValue(option, given(key), readText)]),
+    );
   const limits = read(LIMIT_OPTIONS);
   if (given("connectionsPerAddressMax") === undefined) {
     limits.connectionsPerAddressMax = addressQuota(limits.connectionsMax as number);
@@ -114,13 +123,25 @@ export function configOf(args: ParsedArgs, env: ReadVariable, readText: (path: s
     ? [cluster.self, ...otherHosts(cluster)].map((host) => clientUrl(cluster, host))
     : config.etcd;
   const storeKind = storeKindOf(config);
+  const postgresSettings = config.postgres === null ? undefined : parsePostgresUrl(config.postgres, env);
+  if (postgresSettings?.caFile) checkIsFile("sslrootcert", postgresSettings.caFile, readText);
   return {
     ...config,
     storeKind,
     etcd,
     directory: storeKind === "directory" ? config.directory ?? defaultDirectory(env) : "",
-    postgresSettings: config.postgres === null ? undefined : parsePostgresUrl(config.postgres, env),
+    hasDefaultDirectory: storeKind === "directory" && config.directory === null,
+    postgresSettings,
   };
+}
+
+function configPath(args: ParsedArgs, env: ReadVariable, readText: ReadText): string | null {
+  const flag = args.text("config");
+  const [source, text] = flag === undefined
+    ? [variableOf("config"), env(variableOf("config"))]
+    : ["--config", flag];
+  const given = flag === undefined && !text ? undefined : { source, texts: [text!] };
+  return checkedValue(CONFIG, given, readText) as string | null;
 }
 
 function storeKindOf({ etcd, etcdManaged, postgres }: Config): StoreKind {
@@ -172,21 +193,48 @@ function valueOf({ form, initial }: Option<unknown>, given: RawValue | undefined
   return value;
 }
 
-function invalidValue(
-  source: string,
-  value: unknown,
-  { expected, isSecret }: ValueFormat<unknown>,
-): UsageError {
-  const shown = isSecret ? "" : ` ${JSON.stringify(value)}`;
-  return new UsageError(`Invalid value${shown} for ${source}: expected ${expected}.`);
+function checkedValue(option: Option<unknown>, given: RawValue | undefined, readText: ReadText): unknown {
+  const value = valueOf(option, given);
+  if (given && option.form.path === "input") checkIsFile(given.source, value as string, readText);
+  return value;
 }
 
-function readFile(path: string, readText: (path: string) => string): ReadonlyMap<string, RawValue> {
+/**
+ * Refuses a value that may be a secret instead of the path of its file. Later errors can then repeat the path.
+ */
+function checkIsFile(source: string, path: string, readText: ReadText): void {
+  if (isPlainPath(path)) return;
+  try {
+    readText(path);
+  } catch (error) {
+    // The error's message would repeat the value.
+    const { code, name } = error as Error & { code?: string };
+    throw new UsageError(`Cannot read the file of ${source} (${code ?? name}). ${PATH_ADVICE}`);
+  }
+}
+
+const PATH_ADVICE =
+  "Pass the path of a file, not its content. The value is not shown, because it may be a secret.";
+
+function invalidValue(source: string, value: unknown, form: ValueFormat<unknown>): UsageError {
+  if (form.path === "input") return new UsageError(`Invalid value for ${source}. ${PATH_ADVICE}`);
+  const text = maskCredentials(JSON.stringify(value));
+  // Without a scheme, "USER:PASSWORD@HOST" is not masked.
+  const shown = form.isSecret || form.path || /(?<!\*)@/.test(text) ? "" : ` ${text}`;
+  return new UsageError(`Invalid value${shown} for ${source}: expected ${form.expected}.`);
+}
+
+function readFile(path: string, readText: ReadText): ReadonlyMap<string, RawValue> {
   const where = `config file ${JSON.stringify(path)}`;
   let parsed: unknown;
   try {
     parsed = JSON.parse(readText(path));
   } catch (cause) {
+    // The parser quotes the text around a mistake, which can be a password.
+    if (cause instanceof SyntaxError) {
+      const [position = ""] = / \(line \d+ column \d+\)$/.exec(cause.message) ?? [];
+      throw new UsageError(`Cannot read ${where}: it is not valid JSON${position}.`);
+    }
     throw new UsageError(`Cannot read ${where}: ${cause instanceof Error ? cause.message : cause}.`, {
       cause,
     });

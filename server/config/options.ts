@@ -26,6 +26,8 @@ export interface ValueFormat<T> {
   readonly isList?: true;
   /** Error messages must not repeat the value. */
   readonly isSecret?: true;
+  /** A path. The server reads an "input" and creates an "output". */
+  readonly path?: "input" | "output";
   /** Returns undefined if the value is invalid. */
   parse(text: string): T | undefined;
 }
@@ -70,8 +72,12 @@ const PEER_ADDRESS: ValueFormat<ListenAddress> = {
 const PATH: ValueFormat<string> = {
   placeholder: "PATH",
   expected: "a path",
-  parse: (text) => text === "" || text.includes("\0") ? undefined : text,
+  path: "output",
+  // A database's URL would otherwise become a directory, whose name shows the password.
+  parse: (text) => text === "" || /\p{Cc}|:\/\//u.test(text) ? undefined : text,
 };
+
+const INPUT_FILE: ValueFormat<string> = { ...PATH, expected: "the path of a file", path: "input" };
 
 const SWITCH: ValueFormat<boolean> = {
   placeholder: "",
@@ -196,7 +202,7 @@ export const OPTIONS = {
   },
   serverName: { form: TEXT, help: "Server name reported to clients (default: the host name)" },
   apiKey: {
-    form: TEXT,
+    form: { ...TEXT, isSecret: true },
     help:
       'DoubleDutch endpoints only: the required "auth" parameter. Does not protect any other API; use --access-keys for authentication. Set DISTRILOCK_API_KEY instead to keep the key out of the process list',
   },
@@ -206,6 +212,11 @@ export const OPTIONS = {
     form: WEBHOOK,
     help:
       "Post JSON to this webhook, such as Slack's, when a job or a server fails or recovers. Set DISTRILOCK_NOTIFY_URL instead to keep the URL out of the process list",
+  },
+  notifyOutput: {
+    form: SWITCH,
+    initial: "false",
+    help: "Include a failed job's output or exception in notifications, although it may contain secrets",
   },
   historyAge: {
     form: { ...duration(MS_BY_UNIT.s, 3_660 * MS_BY_UNIT.d), placeholder: "AGE" },
@@ -222,11 +233,11 @@ export const OPTIONS = {
   metricClasses: { form: NAME_CLASSES, help: "Label lock metrics with a class based on the name prefix" },
   libc: { form: PATH, help: "Path to the C library (default: auto-detected)" },
   accessKeys: {
-    form: PATH,
+    form: INPUT_FILE,
     help: "Authenticate clients with this file of access keys and permissions (default: no authentication)",
   },
-  tlsCert: { form: PATH, help: "Certificate chain (PEM); enables TLS on both ports" },
-  tlsKey: { form: PATH, help: "Private key (PEM) for --tls-cert" },
+  tlsCert: { form: INPUT_FILE, help: "Certificate chain (PEM); enables TLS on both ports" },
+  tlsKey: { form: INPUT_FILE, help: "Private key (PEM) for --tls-cert" },
   /** The daemon's own origins are always allowed. */
   allowOrigin: { form: ORIGINS, initial: "", help: "Allow browser requests from this origin; repeatable" },
   insecure: { form: SWITCH, initial: "false", help: "Allow non-loopback addresses without authentication" },
@@ -259,7 +270,7 @@ export const OPTIONS = {
     help:
       "Store locks in this PostgreSQL database. Set DISTRILOCK_POSTGRES instead to keep a password out of the process list",
   },
-  postgresPasswordFile: { form: PATH, help: "File containing the password for --postgres" },
+  postgresPasswordFile: { form: INPUT_FILE, help: "File containing the password for --postgres" },
   postgresLosslessFailover: {
     form: SWITCH,
     initial: "false",
@@ -286,16 +297,16 @@ export const OPTIONS = {
       `Where the servers on other hosts reach this one (default: port ${PEER_PORT} of the address that connects to PostgreSQL, of --etcd-self or, on NFS, of --address; otherwise loopback)`,
   },
   etcdPrefix: { form: PREFIX, initial: "distrilock/", help: "Prefix for all etcd keys" },
-  etcdCa: { form: PATH, help: "CA certificates (PEM) to trust for etcd, in addition to public CAs" },
-  etcdCert: { form: PATH, help: "Certificate (PEM) for authenticating to etcd" },
-  etcdKey: { form: PATH, help: "Private key (PEM) for --etcd-cert" },
+  etcdCa: { form: INPUT_FILE, help: "CA certificates (PEM) to trust for etcd, in addition to public CAs" },
+  etcdCert: { form: INPUT_FILE, help: "Certificate (PEM) for authenticating to etcd" },
+  etcdKey: { form: INPUT_FILE, help: "Private key (PEM) for --etcd-cert" },
   etcdUser: { form: TEXT, help: "User name for authenticating to etcd" },
-  etcdPasswordFile: { form: PATH, help: "File containing the password for --etcd-user" },
+  etcdPasswordFile: { form: INPUT_FILE, help: "File containing the password for --etcd-user" },
 } as const satisfies Record<string, Option<unknown>>;
 
 /** `--config` is kept out of {@link OPTIONS} because it cannot be set in the config file. */
-const CONFIG: Option<string> = {
-  form: PATH,
+export const CONFIG: Option<string> = {
+  form: INPUT_FILE,
   help: "Read options from a JSON file with camelCase keys",
 };
 
@@ -357,7 +368,7 @@ function optionSpec(key: string, { form, initial, help }: Option<unknown>): Opti
   return {
     name: flagOf(key).slice(2),
     ...(!isSwitch && { value: form.placeholder }),
-    ...(form === PATH && { isPath: true }),
+    ...(form.path && { isPath: true }),
     help: help + (!initial || isSwitch ? "" : ` (default ${initial})`),
     // The last value wins (lists accumulate), so a script can override a flag by appending it.
     repeats: true,
@@ -367,6 +378,11 @@ function optionSpec(key: string, { form, initial, help }: Option<unknown>): Opti
 /** Returns the flag of an option: `--http-address` for `httpAddress`. */
 export function flagOf(key: string): string {
   return `--${key.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)}`;
+}
+
+/** Returns the environment variable of an option: `DISTRILOCK_HTTP_ADDRESS` for `httpAddress`. */
+export function variableOf(key: string): string {
+  return `DISTRILOCK_${flagOf(key).slice(2).replaceAll("-", "_").toUpperCase()}`;
 }
 
 /** Whether the address stands for all interfaces. */

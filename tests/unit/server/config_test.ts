@@ -26,7 +26,7 @@ interface Sources {
 function read({ argv = [], env = {}, file }: Sources): Config {
   const args = file === undefined ? argv : ["--config", "daemon.json", ...argv];
   return readConfig(args, (name) => ({ XDG_STATE_HOME: "/state", ...env })[name], (path) => {
-    equal(path, "daemon.json");
+    if (path !== "daemon.json") return "";
     return typeof file === "string" ? file : JSON.stringify(file);
   });
 }
@@ -40,6 +40,8 @@ const DEFAULTS: Config = {
   peerAddress: null,
   apiKey: null,
   notifyUrl: null,
+  notifyOutput: false,
+  hasDefaultDirectory: true,
   historyAge: 7 * 86_400_000,
   historySize: 256 * 2 ** 20,
   historyDirectory: null,
@@ -180,7 +182,7 @@ function limits(changed: Partial<Config["limits"]>): Partial<Config> {
 
 Deno.test("readConfig reads every option from its flag, its variable and its key", async (t) => {
   for (const [flag, text, variable, key, json, changed] of OPTION_CASES) {
-    const expected = { ...DEFAULTS, ...changed };
+    const expected = { ...DEFAULTS, hasDefaultDirectory: !("directory" in changed), ...changed };
     await t.step(flag, () => {
       deepEqual(read({ argv: [`${flag}=${text}`] }), expected);
       if (typeof json === "boolean") deepEqual(read({ argv: [flag] }), expected);
@@ -362,7 +364,6 @@ const REFUSED: readonly Refused[] = [
     "h:2379",
     "ftp://h",
     "http://h/path",
-    "http://u@h",
     "http://a,https://b",
     "http://a,",
   ], WRONG_URLS),
@@ -394,8 +395,13 @@ const REFUSED: readonly Refused[] = [
     { argv: ["--notify-url", "hooks.example/secret"] },
     "Invalid value for --notify-url: expected an http:// or https:// URL.",
   ],
-  ["empty path", { argv: ["--directory="] }, 'Invalid value "" for --directory: expected a path.'],
-  ["path with NUL", { argv: ["--libc", "a\0"] }, 'Invalid value "a\\u0000" for --libc: expected a path.'],
+  [
+    "URL with a user",
+    { argv: ["--etcd", "http://u@h"] },
+    `Invalid value "http://***@h" for --etcd: ${WRONG_URLS}.`,
+  ],
+  ["empty path", { argv: ["--directory="] }, "Invalid value for --directory: expected a path."],
+  ["path with NUL", { argv: ["--libc", "a\0"] }, "Invalid value for --libc: expected a path."],
   [
     "name with line end",
     { argv: ["--server-name", "a\n"] },
@@ -482,7 +488,7 @@ const REFUSED: readonly Refused[] = [
   [
     "array for a scalar option",
     { file: { directory: ["a"] } },
-    'Invalid value ["a"] for "directory" in config file "daemon.json": expected a path.',
+    'Invalid value for "directory" in config file "daemon.json": expected a path.',
   ],
   [
     "array of non-strings",
