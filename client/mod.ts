@@ -100,6 +100,7 @@ export type {
   SessionState,
   TopPage,
   ValueBlock,
+  WaitCycle,
 } from "./protocol/messages.ts";
 export type { HistoryOutcome } from "./protocol/history.ts";
 export type { Mode, ModeName } from "./protocol/modes.ts";

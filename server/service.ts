@@ -55,6 +55,7 @@ import { LockCounters, StoreCounters } from "./observe/counters.ts";
 import { isHealthy, readinessChecks } from "./observe/health.ts";
 import { EventLoopLag, Statistics } from "./observe/statistics.ts";
 import { type ClusterView, HealthMonitor } from "./observe/health_monitor.ts";
+import { WaitCycleMonitor } from "./observe/wait_cycles.ts";
 import type { ServerReport } from "./observe/health_report.ts";
 import { type MetricSources, type ProcessStats, renderMetrics } from "./observe/metrics.ts";
 import { NameClasses } from "./observe/name_classes.ts";
@@ -718,11 +719,14 @@ export class Service {
 
   #createHealthMonitor(): HealthMonitor {
     const { store, cluster } = this.#opened;
+    const { clock, log } = this.#context;
+    const cycles = new WaitCycleMonitor(() => store.table.lastingCycles(clock.now()), log);
     return new HealthMonitor({
       ...this.#context,
       self: () => this.describeServer(),
       cluster,
       saved: store.map("health"),
+      checkLocks: () => cycles.check(),
       timers: this.#timers,
       batch: this.#batch,
     });

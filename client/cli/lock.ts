@@ -35,7 +35,7 @@ import {
 } from "./child.ts";
 import { EXIT_CODE_BY_ERROR, EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
 import { fitToGuarantee, type LockPlan, type LockTimes, readLeadPlan, readLockPlan } from "./lock_options.ts";
-import { checkNesting, findShared, withEnclosing } from "./nesting.ts";
+import { checkNesting, describeEnclosing, findShared, withEnclosing } from "./nesting.ts";
 import { durationText } from "../protocol/duration.ts";
 import { describe, holderText, printMessage, quoteNames } from "./output.ts";
 import {
@@ -444,7 +444,7 @@ export async function requestLock(
   params: LockParams,
   signal: AbortSignal,
 ): Promise<Lock> {
-  const acquired = client.acquire(names, params);
+  const acquired = client.acquire(names, { ...params, enclosing: describeEnclosing() });
   // After a signal, nothing awaits this promise, and it rejects when the client closes.
   acquired.catch(() => {});
   await isSettledFirst(acquired, signal);

@@ -6,7 +6,7 @@
  */
 import type { Client } from "../typescript/client.ts";
 import { LockError } from "../typescript/errors.ts";
-import type { Lock } from "../typescript/lock.ts";
+import type { AcquireOptions, Lock } from "../typescript/lock.ts";
 import {
   canWaitFor,
   type InnerRequest,
@@ -24,7 +24,10 @@ type Environment = Readonly<Record<string, string | undefined>>;
 
 interface EnclosingLock extends OuterLock {
   readonly session: string;
+  /** The lock's id within its session. */
+  readonly id: number;
   readonly pid: number;
+  readonly parentPid: number;
   /** The variables that describe the lock to a command. */
   readonly environment: Environment;
 }
@@ -34,10 +37,29 @@ export function withEnclosing(environment: Environment, lock: Lock, { tree }: Lo
   const own: EnclosingLock = {
     ...outerLock(lock, tree),
     session: lock.session,
+    id: lock.id,
     pid: process.pid,
+    parentPid: process.ppid,
     environment,
   };
   return { ...environment, DISTRILOCK_ENCLOSING: JSON.stringify([...enclosingLocks(), own]) };
+}
+
+/**
+ * Lists the enclosing locks for the server's deadlock detection, innermost first [P-195]. A lock is proven
+ * only if its command has started this one directly, or through other such commands. A script in between may
+ * have left this process in the background.
+ */
+export function describeEnclosing(): AcquireOptions["enclosing"] {
+  let awaitingPid: number | undefined = process.ppid;
+  return enclosingLocks().filter(({ id }) => id !== undefined).reverse().map(
+    ({ session, id, pid, parentPid }) => {
+      // Process 1 also adopts orphans, for which it does not wait.
+      const proven = pid === awaitingPid && pid !== 1;
+      awaitingPid = proven ? parentPid : undefined;
+      return { session, lock: id, proven };
+    },
+  );
 }
 
 /**

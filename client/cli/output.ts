@@ -317,7 +317,11 @@ interface Wait {
 /** Describes a cycle of waits in an explanation. Empty if there is none. */
 export function cycleText(names: readonly ExplainedName[]): string {
   const cycle = findCycle(names);
-  if (!cycle) return "";
+  return cycle ? describeCycle(cycle) : "";
+}
+
+/** Describes a cycle in which each wait is blocked by the client of the next. */
+export function describeCycle(cycle: readonly Wait[]): string {
   const lines = cycle.map(({ name, party }, index) => {
     return `  ${ownerText(party)} waits for ${name} ← ${
       ownerText(cycle[(index + 1) % cycle.length]!.party)
@@ -329,7 +333,8 @@ export function cycleText(names: readonly ExplainedName[]): string {
 }
 
 /**
- * Like the server's explanation, this assumes that a holder waits for the requests of its owner or session.
+ * Like the server's explanation, this assumes that a holder waits for the requests that are nested in its
+ * lock, and for those of its owner or session.
  */
 function findCycle(names: readonly ExplainedName[]): readonly Wait[] | undefined {
   const waits = names.flatMap(({ name, held, waiting }) => {
@@ -338,10 +343,12 @@ function findCycle(names: readonly ExplainedName[]): readonly Wait[] | undefined
   const holders = new Map(names.flatMap(({ held }) => held).map((party) => [keyOf(party), party]));
   const waitsOf = (blocker: PartyRef) => {
     const holder = holders.get(keyOf(blocker));
-    return waits.filter(({ party }) =>
-      party.session === blocker.session &&
-      (holder ? party.owner === holder.owner : party.request === blocker.request)
-    );
+    const nested = holder?.nested?.map(keyOf) ?? [];
+    return waits.filter(({ party }) => {
+      if (nested.includes(keyOf(party))) return true;
+      return party.session === blocker.session &&
+        (holder ? party.owner === holder.owner : party.request === blocker.request);
+    });
   };
   const visited = new Set<Wait>();
   const visit = (next: readonly Wait[], trail: readonly Wait[]): readonly Wait[] | undefined => {

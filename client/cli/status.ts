@@ -5,7 +5,7 @@
  */
 import type { EtcdMemberHealth, Health, PostgresHealth, ServerStatus } from "../protocol/messages.ts";
 import { EXIT_CODES, type ParsedArgs } from "./command.ts";
-import { age, layOut, printResult, table, type TableOptions } from "./output.ts";
+import { age, describeCycle, layOut, printResult, table, type TableOptions } from "./output.ts";
 import { withClient } from "./session.ts";
 
 /** Shows the status of the daemon and the health of its cluster. */
@@ -18,12 +18,17 @@ export async function status(args: ParsedArgs): Promise<number> {
     const sections = [
       summaryText(found, health, options),
       ...memberTables(health, options),
-      findingsText(health),
+      findingsText(health) + cyclesText(found),
       recoveryText(found),
     ];
     return sections.filter((text) => text !== "").join("\n");
   });
   return args.has("check") && health.state !== "healthy" ? EXIT_CODES.nothing : EXIT_CODES.ok;
+}
+
+function cyclesText({ cycles = [] }: ServerStatus): string {
+  return cycles.map(({ waiters }) => describeCycle(waiters.map((party) => ({ name: party.name, party }))))
+    .join("");
 }
 
 function recoveryText({ recovery }: ServerStatus): string {
@@ -34,7 +39,7 @@ function recoveryText({ recovery }: ServerStatus): string {
 }
 
 function summaryText(found: ServerStatus, health: Health, { isWide, width }: TableOptions): string {
-  const { counts, limits, uptime, draining, recovery: _, ...plain } = found;
+  const { counts, limits, uptime, draining, recovery: _recovery, cycles: _cycles, ...plain } = found;
   const { state, failuresTolerated } = health;
   const rows: Record<string, unknown> = {
     ...plain,

@@ -72,6 +72,7 @@ func (c *Client) acquire(ctx, parent context.Context, name string, o *options) (
 	var l *Lock
 	err = c.withSession(ctx, o, func(s *session) error {
 		l = newLock(parent, s, o)
+		req.Enclosing = s.describeEnclosing(ctx)
 		return s.explainDeadline(l.acquire(ctx, req), o.names(name))
 	})
 	if err != nil {

@@ -41,6 +41,31 @@ func (c *Client) enclosingLocks(ctx context.Context) (locks []*Lock) {
 	}
 }
 
+// enclosingLock names a lock around a request. A goroutine can outlive the function whose context it has, so the
+// lock is never proven, and the server only uses it to report a lasting cycle [P-196].
+type enclosingLock struct {
+	Session string `json:"session"`
+	Lock    int64  `json:"lock"`
+}
+
+// describeEnclosing lists the locks of ctx for a request in s, innermost first.
+func (s *session) describeEnclosing(ctx context.Context) (described []enclosingLock) {
+	for _, outer := range s.client.enclosingLocks(ctx) {
+		id, _ := outer.session.identity()
+		_, limit := s.identity()
+		if len(described) < limit && outer.isEnclosing() {
+			described = append(described, enclosingLock{id, outer.id})
+		}
+	}
+	return described
+}
+
+func (s *session) identity() (id string, enclosingMax int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.id, s.enclosingMax
+}
+
 // checkNesting refuses a request that could wait for an enclosing lock. It does so even without contention, so
 // that the application's tests find the mistake.
 func (c *Client) checkNesting(ctx context.Context, name string, o *options) error {

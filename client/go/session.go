@@ -49,6 +49,10 @@ type session struct {
 	locks    map[int64]*Lock // what the server may consider held, including lost locks until their release
 	working  map[int64]*Lock // the locks whose function is running, even if they are lost
 
+	// From the latest hello.
+	id           string
+	enclosingMax int
+
 	// unreachable is closed once every server has failed, and replaced when the session has a connection again.
 	unreachable chan struct{}
 

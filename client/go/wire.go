@@ -47,6 +47,8 @@ type request struct {
 	Names   []string `json:"names,omitempty"`
 	Wait    *millis  `json:"wait,omitempty"`
 	Expired bool     `json:"expired,omitempty"`
+
+	Enclosing []enclosingLock `json:"enclosing,omitempty"`
 	*lockFields
 	*leaseFields
 	*jobFields
@@ -188,6 +190,9 @@ type helloResponse struct {
 	Locks            []message `json:"locks"`
 	Waiting          []int64   `json:"waiting"`
 	Lost             []message `json:"lost"`
+	Limits           struct {
+		EnclosingMax int `json:"enclosingMax"`
+	} `json:"limits"`
 }
 
 // conn is a connection that has completed its hello.

@@ -11,6 +11,7 @@
 import { type ErrorCode, isErrorCode } from "./codes.ts";
 import {
   ACCESS_KEY_BYTES_MAX,
+  ENCLOSING_MAX,
   JOB_ATTEMPTS_MAX,
   KEY_LENGTH_MAX,
   LABELS_MAX,
@@ -31,6 +32,7 @@ import type {
   CheckedRequest,
   ClientProfile,
   CycleParty,
+  EnclosingLock,
   ErrorResponse,
   Labels,
   Operation,
@@ -164,7 +166,7 @@ function readRequest(reader: Reader, fields: Draft): object {
     case "acquire":
       return readAcquire(reader, fields);
     case "lease": {
-      const { yield: _, ...request } = readAcquire(reader, fields);
+      const { yield: _yield, enclosing: _enclosing, ...request } = readAcquire(reader, fields);
       const { key, keyGenerated, idempotencyKey, attempt } = fields;
       return { ...request, key, keyGenerated, idempotencyKey, ...attempt !== undefined && { attempt } };
     }
@@ -246,6 +248,7 @@ function readAcquire(reader: Reader, fields: Draft): Required<Omit<Checked<"acqu
     ttl,
     maxHold,
     yield: read.yield,
+    enclosing: read.enclosing,
     atLeast,
     priority,
     supersede,
@@ -319,6 +322,12 @@ const VALIDATORS = {
   pid: integer(1, Number.MAX_SAFE_INTEGER),
   grace: integer(0, LIFE_MS_MAX, " (milliseconds)"),
   resume: (value, field) => readObject<Resume>(RESUME, value, field),
+  enclosing(value, field) {
+    if (!Array.isArray(value) || value.length > ENCLOSING_MAX) {
+      throw new FieldFault(field, `expected an array of at most ${ENCLOSING_MAX} locks`);
+    }
+    return value.map((outer) => readObject<EnclosingLock>(ENCLOSING, outer, field));
+  },
   session: text(SESSION_WORD_BYTES_MAX),
   secret(value, field) {
     if (typeof value === "string" && value.length <= SESSION_WORD_BYTES_MAX) return value;
@@ -497,6 +506,7 @@ function formatUnquoted(name: string): string {
 
 const PROFILE = readerOf("client", RECORDS.profile);
 const RESUME = readerOf("resume", { session: "session", secret: "secret" });
+const ENCLOSING = readerOf("enclosing", { session: "session", lock: "id", proven: "flag?" });
 const ROWS = Object.entries<OperationSchema>(OPERATIONS);
 const READERS = new Map(ROWS.map(([op, row]) => [op, readerOf(op, row.fields, row.defaults)]));
 

@@ -21,6 +21,7 @@ export interface Values extends Records, Record<NumberType, number>, Record<Stri
   labels: Labels;
   numbers: Readonly<Record<string, number>>;
   resume: Resume;
+  enclosing: readonly EnclosingLock[];
   guarantee: Guarantee;
   connection: SessionState["state"];
   lossReason: LossReason;
@@ -75,10 +76,15 @@ type StringType =
 /** The nested object types. Their schemas are in `operations.ts`. */
 export interface Records {
   server: { readonly name: string; readonly version: string };
-  connectionLimits: { readonly frameBytesMax: number; readonly locksPerSessionMax: number };
+  connectionLimits: {
+    readonly frameBytesMax: number;
+    readonly locksPerSessionMax: number;
+    readonly enclosingMax?: number;
+  };
   profile: ClientProfile;
   party: Party;
   cycleParty: CycleParty;
+  waitCycle: WaitCycle;
   nameState: NameState;
   valueBlock: ValueBlock;
   fenced: Fenced;
@@ -183,6 +189,19 @@ export interface CycleParty extends Party {
   readonly name: string;
 }
 
+/** Requests that have waited for each other for a while, and are probably deadlocked. */
+export interface WaitCycle {
+  readonly waiters: readonly CycleParty[];
+}
+
+/** A lock whose holder waits for a nested request before it releases the lock. */
+export interface EnclosingLock {
+  readonly session: string;
+  readonly lock: number;
+  /** Set if that is certain. An inherited async context only makes it likely. */
+  readonly proven?: boolean | undefined;
+}
+
 /** Identifies one request of a session. */
 export interface PartyRef {
   readonly session: string;
@@ -217,6 +236,8 @@ export interface NameReport extends NameState {
 /** A holder, with the requests that block its pending conversion, if any. */
 export interface ExplainedHolder extends Party {
   readonly blockedBy?: readonly PartyRef[];
+  /** Up to {@link BLOCKED_BY_MAX} waiting requests that are nested in this lock. */
+  readonly nested?: readonly PartyRef[];
 }
 
 /** A waiter, with its queue position and the requests that block it. */
@@ -515,6 +536,8 @@ export interface ServerStatus {
   readonly draining: boolean;
   /** Absent if the store has never needed one. */
   readonly recovery?: RecoveryStatus | undefined;
+  /** Absent if there are none. */
+  readonly cycles?: readonly WaitCycle[] | undefined;
   readonly counts: {
     readonly connections: number;
     /** The number of all sessions, including detached ones. */

@@ -34,6 +34,8 @@ export const BLOCKED_BY_MAX = 8;
 
 /** Maximum number of entries in the `cycle` of a `DEADLOCK`. */
 export const CYCLE_PARTIES_MAX = 100;
+/** Maximum number of locks in the `enclosing` of a request. */
+export const ENCLOSING_MAX = 16;
 
 /** Maximum number of holders, and of waiters, in a `who` response. Covers every slot of a semaphore. */
 export const WHO_PARTIES_MAX = 1_024;

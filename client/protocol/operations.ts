@@ -221,6 +221,8 @@ export const OPERATIONS = {
       ...LOCK_FIELDS,
       /** Requests a `yield` push when another request waits for the lock. */
       yield: "flag?",
+      /** The locks that the caller holds around this request, for deadlock detection. */
+      enclosing: "enclosing?",
     },
     defaults: { names: [], mode: "EX" },
     permission: "acquire",
@@ -255,7 +257,7 @@ export const OPERATIONS = {
   },
   /** Converts a held lock to another mode. When `wait` expires, the old mode is still held. */
   convert: {
-    fields: { lock: "id", mode: "mode", wait: "wait?" },
+    fields: { lock: "id", mode: "mode", wait: "wait?", enclosing: "enclosing?" },
     response: {
       lock: "id",
       mode: "mode",
@@ -505,6 +507,7 @@ export const OPERATIONS = {
       directory: "text?",
       draining: "flag",
       recovery: "recovery?",
+      cycles: "waitCycle[]?",
       counts: "counts",
       limits: "numbers",
     },
@@ -630,10 +633,11 @@ const PARTY: { readonly [F in keyof Party]-?: FieldType } = {
 /** Schemas of the nested object types, used to validate responses and pushes. */
 export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Records[R]]-?: FieldType } } = {
   server: { name: "text", version: "text" },
-  connectionLimits: { frameBytesMax: "count", locksPerSessionMax: "count" },
+  connectionLimits: { frameBytesMax: "count", locksPerSessionMax: "count", enclosingMax: "count?" },
   profile: { name: "text?", host: "text?", pid: "pid?" },
   party: PARTY,
   cycleParty: { ...PARTY, name: "text" },
+  waitCycle: { waiters: "cycleParty[]" },
   nameState: NAME_STATE,
   valueBlock: { text: "text", valid: "flag" },
   fenced: { name: "text", token: "token", slot: "count?", value: "valueBlock?" },
@@ -711,7 +715,7 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
   },
   lostLock: PUSHES.lost,
   partyRef: { session: "text", request: "id" },
-  explainedHolder: { ...PARTY, blockedBy: "partyRef[]?" },
+  explainedHolder: { ...PARTY, blockedBy: "partyRef[]?", nested: "partyRef[]?" },
   explainedWaiter: { ...PARTY, position: "count", blockedBy: "partyRef[]" },
   explainedName: {
     ...NAME_REPORT,

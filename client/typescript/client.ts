@@ -56,6 +56,7 @@ import {
 import {
   type Body,
   explainingWait,
+  likelyEnclosing,
   runEnclosed,
   seemsEnclosed,
   shareExplicitly,
@@ -225,7 +226,11 @@ type SendAcquire<T> = (
   options: InMs<AcquireOptions>,
 ) => Promise<T>;
 
-const sendAcquire: SendAcquire<Lock> = ({ locks }, fields, options) => locks.acquire(fields, options);
+const sendAcquire: SendAcquire<Lock> = ({ locks, hello }, fields, options) => {
+  const enclosing = (options.enclosing ?? likelyEnclosing())?.slice(0, hello.limits.enclosingMax ?? 0);
+  const sent = enclosing?.length ? { ...fields, enclosing } : fields;
+  return locks.acquire(sent, options);
+};
 
 /** Requests locks for a client, or for one owner within it (see `Client.owner`). */
 export class Requester {
@@ -471,7 +476,15 @@ export class Requester {
     body: unknown,
   ): Record<string, unknown> {
     // The remaining options become request fields, and validation rejects unknown fields.
-    const { onYield, onExpiring, signal: _signal, renew: _renew, renewEveryMs: _interval, ...rest } = params;
+    const {
+      onYield,
+      onExpiring,
+      signal: _signal,
+      renew: _renew,
+      renewEveryMs: _interval,
+      enclosing: _enclosing,
+      ...rest
+    } = params;
     checkCallbacks({ onYield, onExpiring }, body);
     if ("within" in rest) throw new TypeError('Option "within" requires a body. Use request().');
     if ("reentrant" in rest) {

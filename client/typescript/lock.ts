@@ -34,6 +34,7 @@ import { warnOfUnits, warnOnce } from "./host.ts";
 import { TransientMap } from "./transient_map.ts";
 import { type Duration, type InMs, inMs } from "../protocol/duration.ts";
 import type {
+  EnclosingLock,
   GrantResponse,
   Guarantee,
   HelloResponse,
@@ -127,10 +128,15 @@ export interface AcquireOptions extends LockListeners {
   readonly signal?: AbortSignal | undefined;
   /** @internal Renews more often than after a third of `ttl`, so that the lock outlasts a longer outage. */
   readonly renewEveryMs?: number | undefined;
+  /** @internal The locks of the commands around the CLI. Default: those of the async context. */
+  readonly enclosing?: readonly EnclosingLock[] | undefined;
 }
 
 /** The acquire fields of the protocol that are options under the same name. */
-export type LockField = Exclude<keyof typeof OPERATIONS.acquire.fields, "name" | "names" | "yield">;
+export type LockField = Exclude<
+  keyof typeof OPERATIONS.acquire.fields,
+  "name" | "names" | "yield" | "enclosing"
+>;
 
 /**
  * The options that become request fields. This type is an error if one is missing. Do not use it in public

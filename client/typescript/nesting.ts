@@ -1,5 +1,5 @@
 /**
- * Nested locks: decides how a request relates to the locks that enclose it. The server is not involved.
+ * Nested locks: decides how a request relates to the locks that enclose it.
  *
  * The async context is only a hint that a request is nested. Queues, pools and event emitters run one task in
  * the context of another, so an unrelated request can inherit the context of a body. The hint therefore never
@@ -21,6 +21,7 @@ import {
   type ShareableLock,
 } from "./lock.ts";
 import type { InMs } from "../protocol/duration.ts";
+import type { EnclosingLock } from "../protocol/messages.ts";
 import { compatible, covers, type Mode, parseMode } from "../protocol/modes.ts";
 
 /** A lock that encloses a request. */
@@ -119,6 +120,15 @@ function scopesOf({ root }: Failover): readonly Scope[] {
 /** Whether the caller has the async context of a running body of `client`. */
 export function seemsEnclosed(client: Failover): boolean {
   return scopesOf(client).length > 0;
+}
+
+/**
+ * Returns the locks of the async context, innermost first, or undefined if there are none. They are not
+ * proven, so the server only uses them to report a lasting cycle [P-196].
+ */
+export function likelyEnclosing(): readonly EnclosingLock[] | undefined {
+  if (context?.getStore() === undefined) return undefined;
+  return currentScopes().map(({ lock }) => ({ session: lock.session, lock: lock.id })).reverse();
 }
 
 /** Calls `body` so that the requests inside it know about `scope`, if the runtime has async context. */

@@ -177,9 +177,9 @@ export class Dispatcher {
       case "release":
         return table.release({ session, request, lock: command.lock, hasExpired: command.expired }, now);
       case "convert": {
-        const { lock, mode, wait: waitMs = Infinity } = command;
+        const { lock, mode, wait: waitMs = Infinity, enclosing } = command;
         this.#noteUse(caller, lock, now);
-        return this.#convert(caller, { session, request, lock, mode, waitMs }, now);
+        return this.#convert(caller, { session, request, lock, mode, waitMs, enclosing }, now);
       }
       case "renew": {
         const { lock, ttl: ttlMs, atLeast: atLeastMs, limitMs, extendsOnly, changesNothing, attempt } =
@@ -335,6 +335,7 @@ function toAcquire(
     slots,
     waitMs: request.wait ?? Infinity,
     owner: request.owner,
+    enclosing: request.enclosing,
     reason: request.reason,
     labels: request.labels,
     ttlMs: request.ttl,
@@ -360,6 +361,7 @@ type TableField = {
   take: "take";
   wait: "waitMs";
   owner: "owner";
+  enclosing: "enclosing";
   reason: "reason";
   labels: "labels";
   ttl: "ttlMs";

@@ -13,7 +13,7 @@
  */
 import { decodeRequest, encodeMessage, type RequestFault } from "../../client/protocol/codec.ts";
 import type { Fault } from "../../client/protocol/codes.ts";
-import { MISSED_BEATS_MAX } from "../../client/protocol/limits.ts";
+import { ENCLOSING_MAX, MISSED_BEATS_MAX } from "../../client/protocol/limits.ts";
 import type {
   Checked,
   CheckedRequest,
@@ -279,7 +279,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       session: session.id,
       guarantee: sessions.store.guarantee,
       server,
-      limits,
+      limits: { ...limits, enclosingMax: ENCLOSING_MAX },
       heartbeat: heartbeatMs,
       now: this.#wallMs,
       grace: graceMs || undefined,

@@ -4,7 +4,13 @@
  *
  * @module
  */
-import type { ExplainedHolder, ExplainedName, Party, PartyRef } from "../../client/protocol/messages.ts";
+import type {
+  ExplainedHolder,
+  ExplainedName,
+  Party,
+  PartyRef,
+  WaitCycle,
+} from "../../client/protocol/messages.ts";
 import type { Effect, Refused } from "../lock/commands.ts";
 import { isSubtreeName, withoutSubtreeSuffix } from "../lock/internal_names.ts";
 import { type Access, OPEN_ACCESS, type Rule } from "./access.ts";
@@ -70,13 +76,25 @@ function redactExplained(
   });
   const keyOf = ({ session, request }: PartyRef) => `${session} ${request}`;
   const shown = new Set(names.flatMap(({ held, waiting }) => [...held, ...waiting].map(keyOf)));
-  const refer = <P extends ExplainedHolder>(party: P): P =>
-    party.blockedBy ? { ...party, blockedBy: party.blockedBy.filter((ref) => shown.has(keyOf(ref))) } : party;
+  const onlyShown = (refs: readonly PartyRef[]) => refs.filter((ref) => shown.has(keyOf(ref)));
+  const refer = <P extends ExplainedHolder>(party: P): P => ({
+    ...party,
+    ...party.blockedBy && { blockedBy: onlyShown(party.blockedBy) },
+    ...party.nested && { nested: onlyShown(party.nested) },
+  });
   return names.map((state) => ({
     ...state,
     held: state.held.map(refer),
     waiting: state.waiting.map(refer),
   }));
+}
+
+/** Returns the cycles all of whose names `access` may read. */
+export function visibleCycles(cycles: readonly WaitCycle[], access: Access): WaitCycle[] {
+  const mayRead = visibleTo(access);
+  return cycles.filter(({ waiters }) =>
+    waiters.every(({ name, path = name }) => mayRead(name) && mayRead(path))
+  );
 }
 
 function redactRefusal(refused: Refused, mayRead: (name: string) => boolean): Refused {

@@ -14,6 +14,7 @@ import type {
   CancelledState,
   ClientProfile,
   CycleParty,
+  EnclosingLock,
   EventName,
   ExplainedName,
   Fenced,
@@ -81,6 +82,8 @@ export interface Acquire extends Notes {
   readonly waitMs: number;
   /** Identifies the requesting thread or task, for deadlock detection. */
   readonly owner?: string | undefined;
+  /** The locks around a nested request (see `nested_waits.ts`). The grant removes them. */
+  readonly enclosing?: readonly EnclosingLock[] | undefined;
   readonly reason?: string | undefined;
   readonly labels?: Readonly<Record<string, string>> | undefined;
   /** If set, the lock expires this long after its grant or last renewal. */
@@ -141,6 +144,8 @@ export interface Convert extends LockCommand {
   readonly waitMs: number;
   /** If set, the conversion fails with this error instead of waiting for other holders. */
   readonly ifBlocked?: Fault;
+  /** See {@link Acquire.enclosing}. */
+  readonly enclosing?: readonly EnclosingLock[] | undefined;
 }
 
 /** Renews a lock. */

@@ -16,7 +16,7 @@
  *
  * @module
  */
-import type { ClientProfile, LockKind, ValueBlock } from "../../client/protocol/messages.ts";
+import type { ClientProfile, EnclosingLock, LockKind, ValueBlock } from "../../client/protocol/messages.ts";
 import { CONFLICTS, type Mode, MODE_BIT, MODES } from "../../client/protocol/modes.ts";
 import { assert } from "../runtime/assert.ts";
 import { ChurnMap } from "../runtime/churn_map.ts";
@@ -140,6 +140,11 @@ export class LockRequest implements Timed {
     return this.command.owner;
   }
 
+  /** The locks around a nested request, while it waits. */
+  get enclosing(): readonly EnclosingLock[] | undefined {
+    return this.command.enclosing;
+  }
+
   /** How many of the entries must be granted. */
   get requiredCount(): number {
     return this.command.take ?? this.entries.length;
@@ -170,6 +175,8 @@ export class Conversion implements Timed {
     readonly waitMs: number,
     readonly arrival: number,
     readonly sinceMs: number,
+    /** The locks that the caller holds around the conversion. */
+    readonly enclosing?: readonly EnclosingLock[],
   ) {
     this.request = entry.request;
     this.dueMs = sinceMs + waitMs;

@@ -42,6 +42,7 @@ import type {
   SessionId,
 } from "./commands.ts";
 import { maxHoldEndMs, minimumHoldEndMs } from "./expiry.ts";
+import type { NestedWaits } from "./nested_waits.ts";
 import { endingOf } from "./observer.ts";
 import { enclosingSubtrees, isRelated, pathAt, publicGrants } from "./paths.ts";
 import { isSubtreeName, slotOf, withoutSlot, withoutSubtreeSuffix } from "./internal_names.ts";
@@ -412,7 +413,7 @@ export function distinct(parties: readonly Party[]): Party[] {
 }
 
 /** Describes each waiter in a deadlock cycle, together with the name it is waiting for. */
-function describeCycle(cycle: readonly CycleStep[], epochMs: number): CycleParty[] {
+export function describeCycle(cycle: readonly CycleStep[], epochMs: number): CycleParty[] {
   return cycle.map(({ waiter, blocker }) => {
     const name = withoutSubtreeSuffix(withoutSlot(blocker.resource.name));
     if (waiter instanceof Conversion) {
@@ -586,6 +587,7 @@ function describeKind({ entries, command: { paths, slots } }: LockShape): string
 /** The input of {@link explain}. */
 export interface ExplanationOptions {
   readonly resources: Resources;
+  readonly nestedWaits: Pick<NestedWaits, "inside">;
   /** Unix time in milliseconds at monotonic zero. */
   readonly epochMs: number;
   /** Maximum number of names in the result. */
@@ -599,7 +601,7 @@ export interface ExplanationOptions {
  * those holders are waiting for, and so on, breadth first.
  */
 export function explain(name: string, options: ExplanationOptions): ExplainedName[] {
-  const { resources, epochMs, namesMax, external } = options;
+  const { resources, nestedWaits, epochMs, namesMax, external } = options;
   const names = new Set([name, ...enclosingSubtrees(name).filter((each) => resources.has(each))]);
   const explained: ExplainedName[] = [];
   let parties = 0;
@@ -608,10 +610,17 @@ export function explain(name: string, options: ExplanationOptions): ExplainedNam
   for (const each of names) {
     const found = resources.withSlots(each);
     const holders = shownHolders(found, EXPLAIN_PARTIES_MAX);
-    const state = explainHolders(found, holders, nameState(resources, each, EXPLAIN_PARTIES_MAX, epochMs));
+    const nested = holders.map(({ request }) => take(nestedWaits.inside(request), BLOCKED_BY_MAX));
+    const state = explainHolders(
+      found,
+      holders,
+      nested,
+      nameState(resources, each, EXPLAIN_PARTIES_MAX, epochMs),
+    );
     explained.push({ ...state, external: external(each) });
     parties += state.held.length + state.waiting.length;
     if (explained.length === namesMax || parties >= LIST_PAGE_PARTIES_MAX) break;
+    for (const next of nested.flat().flatMap((waiter) => [...namesOf(waiter)])) names.add(next);
     for (const next of blockingNames(found, holders, visited)) names.add(next);
   }
   return explained;
@@ -620,6 +629,7 @@ export function explain(name: string, options: ExplanationOptions): ExplainedNam
 function explainHolders(
   found: readonly Resource[],
   holders: readonly QueueEntry[],
+  nestedByHolder: readonly (readonly Waiter[])[],
   state: NameState,
 ): Omit<ExplainedName, "external"> {
   const waiters = take(pendingEntries(found), EXPLAIN_PARTIES_MAX);
@@ -630,7 +640,12 @@ function explainHolders(
     ...state,
     held: state.held.map((party, index): ExplainedHolder => {
       const conversion = holders[index]?.request.conversion;
-      return conversion ? { ...party, blockedBy: refs(blockersOf(conversion)) } : party;
+      const nested = refs(nestedByHolder[index]?.flatMap(waitEntriesOf) ?? []);
+      return {
+        ...party,
+        ...conversion && { blockedBy: refs(blockersOf(conversion)) },
+        ...nested.length > 0 && { nested },
+      };
     }),
     waiting: state.waiting.map((party, index): ExplainedWaiter => {
       return { ...party, position: index + 1, blockedBy: refs(blockers(waiters[index] as QueueEntry)) };

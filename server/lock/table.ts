@@ -10,7 +10,8 @@
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
-import type { CancelledState, ClientProfile, LossReason } from "../../client/protocol/messages.ts";
+import { CYCLE_PARTIES_MAX } from "../../client/protocol/limits.ts";
+import type { CancelledState, ClientProfile, LossReason, WaitCycle } from "../../client/protocol/messages.ts";
 import { covers, type Mode, MODE_BIT } from "../../client/protocol/modes.ts";
 import { isSameClient } from "../../client/protocol/text.ts";
 import { assert } from "../runtime/assert.ts";
@@ -19,6 +20,7 @@ import { take } from "../runtime/portable.ts";
 import { Quotas } from "../runtime/quotas.ts";
 import { REQUEST_CANCELLED } from "../runtime/refusal.ts";
 import {
+  describeCycle,
   hasSameNames,
   type LockTableLimits,
   partyOf,
@@ -50,6 +52,7 @@ import {
 import { Expiry, maxHoldEndMs, minimumHoldEndMs } from "./expiry.ts";
 import { keptSessionId } from "./minimum_hold.ts";
 import { union } from "./mode.ts";
+import { NestedWaits } from "./nested_waits.ts";
 import {
   CANCELLED,
   CLOSED,
@@ -148,6 +151,7 @@ export class LockTable {
   readonly sessions = new Map<SessionId, SessionLocks>();
   /** The names that are held or waited for. */
   readonly resources: Resources = new Resources();
+  readonly nestedWaits: NestedWaits = new NestedWaits(this.sessions);
   /** The number of held locks. A multi-name lock counts once. */
   lockCount = 0;
   /** How many values were refused because of a limit. */
@@ -233,6 +237,13 @@ export class LockTable {
     let count = 0;
     for (const { waiterCount } of this.sessions.values()) count += waiterCount;
     return count;
+  }
+
+  /** Describes the cycles of nested requests that have lasted, and are probably deadlocks [P-196]. */
+  lastingCycles(now: number): WaitCycle[] {
+    return this.nestedWaits.lastingCycles(now).map((steps) => {
+      return { waiters: describeCycle(steps.slice(0, CYCLE_PARTIES_MAX), this.#epochMs()) };
+    });
   }
 
   // Sessions
@@ -430,7 +441,7 @@ export class LockTable {
 
   /** Converts a lock atomically: the old mode stays held until the new mode is granted. */
   convert(command: Convert, now: number): void {
-    const { request: id, mode, waitMs, ifBlocked } = command;
+    const { request: id, mode, waitMs, ifBlocked, enclosing } = command;
     const held = this.#held(command, "convert");
     if (!held) return;
     const { entry, conversion } = held;
@@ -441,7 +452,7 @@ export class LockTable {
     const refusal = refuseConversion(held, command, { isUsed, now });
     if (refusal) return this.refuse(command, refusal);
     if (!covers(entry.mode, mode)) {
-      const upward = new Conversion(entry, id, mode, waitMs, ++this.#arrivals, now);
+      const upward = new Conversion(entry, id, mode, waitMs, ++this.#arrivals, now, enclosing);
       if (ifBlocked && !entry.resource.canConvert(upward)) return this.refuse(command, ifBlocked);
       return this.#convertUp(upward, now);
     }
@@ -783,7 +794,7 @@ export class LockTable {
     if (request.isTry && !isPending) {
       return this.#observeRefusal(request, this.#responder.blocked(request, "BUSY"));
     }
-    const cycle = findCycle(request);
+    const cycle = findCycle(request) ?? this.nestedWaits.findDeadlock(request);
     if (cycle) return this.#observeRefusal(request, this.#responder.deadlocked(request, cycle));
     if (request.isTry) request.dueMs = now + TRY_ADMISSION_MS;
     this.#enqueue(request);
@@ -896,6 +907,7 @@ export class LockTable {
     const waitedMs = now - request.sinceMs;
     request.state = "held";
     request.sinceMs = now;
+    if (request.enclosing) request.command = { ...request.command, enclosing: undefined };
     for (const entry of request.entries) entry.value = this.#admitter.values.get(entry.resource.name);
     request.session.add(request);
     this.lockCount++;
@@ -910,6 +922,7 @@ export class LockTable {
   #enqueue(request: LockRequest): void {
     request.session.add(request);
     request.session.addWait(request);
+    this.nestedWaits.add(request);
     for (const entry of request.entries) entry.resource.enqueue(entry);
     if (request.dueMs !== Infinity) this.#deadlines.add(request);
   }
@@ -935,6 +948,7 @@ export class LockTable {
     if (state === "waiting") {
       this.#undecided.delete(request);
       for (const entry of entries) entry.resource.queue?.remove(entry);
+      this.nestedWaits.remove(request);
       return session.removeWait(request);
     }
     this.lockCount--;
@@ -1139,6 +1153,7 @@ export class LockTable {
   /** WAITING → HELD or ENDED, for a request that has left its queues. */
   #endWait(request: LockRequest, outcome: "granted" | Fault, now: number): void {
     request.session.removeWait(request);
+    this.nestedWaits.remove(request);
     this.#undecided.delete(request);
     if (outcome === "granted") return this.#grant(request, now);
     this.#responder.refused(request.session.id, request.id, outcome);
@@ -1161,8 +1176,9 @@ export class LockTable {
     resource.addConversion(conversion);
     // Even an unblocked conversion jumps ahead of the queue, which can create a cycle through another request
     // of the same owner.
-    const cycle = findCycle(conversion);
+    const cycle = findCycle(conversion) ?? this.nestedWaits.findDeadlock(conversion);
     if (cycle) return this.#refuseDeadlocked(conversion, cycle);
+    this.nestedWaits.add(conversion);
     const admission = isFree ? this.#admit(conversion) : "external";
     const isPending = isFree && admission === "external" && this.#isPending(conversion);
     if (admission === "external" && isTry && !isPending) {
@@ -1233,6 +1249,7 @@ export class LockTable {
   #endConversion(conversion: Conversion): void {
     const { request, resource } = conversion;
     request.session.removeWait(conversion);
+    this.nestedWaits.remove(conversion);
     conversion.state = "ended";
     this.#undecided.delete(conversion);
     request.conversion = undefined;

@@ -23,6 +23,7 @@ export function checkInvariants(
   let entries = 0;
   let deadlines = 0;
   let locks = 0;
+  let nestedWaits = 0;
   for (const session of table.sessions.values()) {
     checkSession(session, isHeldExternally);
     for (const request of session.requests.values()) {
@@ -30,6 +31,7 @@ export function checkInvariants(
       if (request.state === "held") locks++;
     }
     const waiters = [...session.requests.values(), ...session.conversions.values()];
+    nestedWaits += waiters.filter(({ enclosing }) => enclosing).length;
     deadlines += waiters.filter(({ heapIndex }) => heapIndex !== -1).length;
   }
   for (const [name, resource] of table.resources) {
@@ -42,6 +44,7 @@ export function checkInvariants(
     "resources and sessions have the same number of entries",
   );
   assert(table.deadlineCount === deadlines, "every deadline belongs to an active request or conversion");
+  assert(table.nestedWaits.size === nestedWaits, "exactly the nested waits have enclosing locks");
   assert(table.lockCount === locks, "lockCount equals the number of held locks");
 }
 

@@ -6,7 +6,7 @@
  * wait of B ahead of it. Only a request that waits or passes other waiters can create a cycle, so each such
  * request is checked first, and refused if it would deadlock.
  *
- * Cycles through an any-of request are not detected.
+ * Cycles through an any-of request are not detected. For nested requests, see `nested_waits.ts`.
  *
  * Source: R. C. Holt, "Some Deadlock Properties of Computer Systems", ACM Computing Surveys 4 (3), 1972.
  *
@@ -113,7 +113,7 @@ function searchFrom(
  * Whether this is an any-of or semaphore request. Another name or slot may still become free for it, so a
  * cycle through it need not be a deadlock, and reporting one would refuse a request that could succeed.
  */
-function isAnyOf(waiter: Waiter): boolean {
+export function isAnyOf(waiter: Waiter): boolean {
   if (waiter instanceof Conversion) return false;
   return waiter.requiredCount < waiter.entries.length || (waiter.command.slots ?? 1) > 1;
 }
@@ -167,7 +167,8 @@ export function waitsOf(request: LockRequest): Iterable<Waiter> {
   return request.state === "waiting" ? [request] : [];
 }
 
-function trace(
+/** Returns the cycle that a search has followed, given its last step. */
+export function trace(
   last: CycleStep,
   steps: Map<Waiter, { readonly from: Waiter; readonly blocker: QueueEntry }>,
 ): CycleStep[] {
@@ -247,7 +248,7 @@ interface Walk<T> {
  * later waiter has all the blockers of an earlier waiter, so each entry needs only one visit. The table must
  * not change during the walk.
  */
-class BlockerWalk {
+export class BlockerWalk {
   readonly #requests = new Map<Resource, Map<Mode, Walk<QueueEntry>>>();
   readonly #conversions = new Map<Resource, Map<Mode, Walk<Conversion>>>();
   /** The number of entries visited. Entries in compatible modes are skipped for free and not counted. */

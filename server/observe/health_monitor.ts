@@ -50,6 +50,8 @@ export interface HealthMonitorOptions {
   readonly cluster: ClusterView;
   /** A map of the store, so that the known `servers` and the `announced` findings survive a failover. */
   readonly saved: Map<string, readonly string[]>;
+  /** Checks the lock table, and returns its warnings. */
+  readonly checkLocks?: (() => readonly string[]) | undefined;
   readonly clock: Clock;
   readonly timers: Timers;
   readonly batch: (work: () => void) => void;
@@ -119,7 +121,8 @@ export class HealthMonitor {
     for (const name of missing) servers.push({ name, role: "down" });
     const names = servers.map(({ name }) => name);
     this.#save("servers", database?.postgres ? this.#withoutSurge(names) : names);
-    return this.latest = assessHealth({ servers, ...database, hostCount: cluster.hostCount, wallMs });
+    const health = assessHealth({ servers, ...database, hostCount: cluster.hostCount, wallMs });
+    return this.latest = { ...health, warnings: [...health.warnings, ...this.#options.checkLocks?.() ?? []] };
   }
 
   /**

@@ -6,6 +6,7 @@
  */
 import type { Checked, Health, ServerStatus, SessionState } from "../../client/protocol/messages.ts";
 import { callerText } from "../auth/access.ts";
+import { visibleCycles } from "../auth/redaction.ts";
 import { refuse } from "../runtime/refusal.ts";
 import { auditFields, type Caller, type Session } from "./session.ts";
 import type { Sessions } from "./sessions.ts";
@@ -70,6 +71,7 @@ export class Administration {
   status(caller: Caller): ServerStatus {
     const { sessions, daemon, connectionCount } = this.#options;
     const { store, clock } = sessions;
+    const cycles = visibleCycles(store.table.lastingCycles(clock.now()), caller.access);
     return {
       ...daemon,
       via: caller.forwarding?.standby.name,
@@ -77,6 +79,7 @@ export class Administration {
       guarantee: store.guarantee,
       draining: sessions.drain.remainingMs(caller) !== undefined,
       recovery: store.recovery.status,
+      ...cycles.length > 0 && { cycles },
       counts: {
         connections: connectionCount(),
         sessions: sessions.size,

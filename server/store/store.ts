@@ -413,6 +413,7 @@ export class Store implements Admitter {
     const explainWith = (external: (name: string) => Mode | null) =>
       explain(name, {
         resources: this.table.resources,
+        nestedWaits: this.table.nestedWaits,
         epochMs: this.epochMs,
         namesMax: EXPLAIN_NAMES_MAX,
         external,

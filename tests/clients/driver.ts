@@ -21,6 +21,7 @@ export const FEATURES = {
   attempts: "Attempts on a lease",
   nesting: "Nested readers share a lock",
   deadlocks: "Nested deadlocks fail at once",
+  cycles: "Opposite-order nesting fails",
   closing: "Closing waits for running work",
   elections: "Leader election",
   sessions: "Sessions",

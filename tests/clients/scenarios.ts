@@ -328,6 +328,44 @@ scenario("a nested request that cannot hang is sent to the server", { needs: "ne
   await (await run({ slots: 2, inner: { name: "a", slots: 2, waitMs: 0 } })).succeeds();
 });
 
+scenario(
+  "[P-195] of two programs that nest in opposite order, one fails",
+  { needs: "cycles" },
+  async (stage) => {
+    const { driver, rival, server } = await stage.start();
+    const other = await stage.driver([server]);
+    const first = await driver.enter("a", { inner: { name: "b" } });
+    const second = await other.enter("b", { via: "once", inner: { name: "a" } });
+    driver.proceed(first);
+    await untilWaiting(rival, "b", 1);
+    // The journal has to keep the first request's enclosing lock.
+    server.kill("SIGKILL");
+    await server.status;
+    await stage.server(server);
+    other.proceed(second);
+    await second.fails("deadlock");
+    await first.succeeds();
+  },
+);
+
+scenario("[P-195] explain shows which lock a request is nested in", { needs: "nesting" }, async (stage) => {
+  const { driver, rival } = await stage.start();
+  const blocker = await rival.acquire("b");
+  const block = await driver.enter("a", { inner: { name: "b" } });
+  // This request is not nested, although its client holds "a".
+  const unrelated = driver.acquire("b", { mode: "shared" });
+  await untilWaiting(rival, "b", 1);
+  driver.proceed(block);
+  await untilWaiting(rival, "b", 2);
+  const [outer, inner] = await rival.explain("a");
+  const { session, request } = inner!.waiting[1]!;
+  deepEqual(outer?.held[0]?.nested, [{ session, request }]);
+  await blocker.release();
+  await unrelated.succeeds();
+  await driver.release(unrelated).succeeds();
+  await block.succeeds();
+});
+
 // Keeping and losing locks
 
 scenario("[I-6] renews a lock, even one that it awaited for longer than the TTL", {}, async (stage) => {

@@ -21,7 +21,7 @@ rule("[P-10] hello opens a session and returns the version, guarantee and limits
     session: "",
     guarantee: GUARANTEE,
     server: "",
-    limits: { frameBytesMax: 1_048_576, locksPerSessionMax: 10_000 },
+    limits: { frameBytesMax: 1_048_576, locksPerSessionMax: 10_000, enclosingMax: 16 },
     heartbeat: 15_000,
     now: 0,
     ...GUARANTEE !== "local" && { validFor: 10_000 },

@@ -25,7 +25,8 @@ from ._errors import (
 from ._lease import lease_session
 from ._lock import BaseLock, release_quietly
 from ._nesting import (
-    LockT, Section, find_shareable, guard_wait, is_used_by_thread, own_lock_wait, share_enclosing, share_explicitly,
+    LockT, Section, enclosing_fields, find_shareable, guard_wait, is_used_by_thread, own_lock_wait, share_enclosing,
+    share_explicitly,
 )
 from ._options import Duration, Names, check_options, to_fields, to_names, to_seconds
 from ._process import Process, begin_child
@@ -319,7 +320,7 @@ class BaseClient(Generic[LockT]):
             left = None if wait is None else max(until - clock.now(), 0)
             granted = functools.partial(on_grant, session)
             try:
-                yield from session.request("acquire", fields, left, granted)
+                yield from session.request("acquire", {**fields, **enclosing_fields(session)}, left, granted)
                 yield from taken[-1]._confirm(until)
                 return taken[-1]
             except LockBusyError as error:

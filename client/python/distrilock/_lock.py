@@ -169,7 +169,7 @@ class BaseLock:
         self._is_releasing = self._is_released = True
         self._session.track(self._id, None)
 
-    def _convert(self, mode: str, wait: Optional[Duration]) -> Steps[None]:
+    def _convert(self, mode: str, wait: Optional[Duration], nesting: Message) -> Steps[None]:
         def done(response: Message, _sent: float) -> None:
             self.mode, self.tokens[self.name] = response["mode"], response["token"]
             self.values = {self.name: response["value"]} if "value" in response else {}
@@ -187,7 +187,7 @@ class BaseLock:
                 raise LockBusyError(f'Cannot convert lock "{self.name}": another task shares it. {advice}', "BUSY")
             conversion = self._conversion = object()
             self._converter = self._sections[0].share if self._has_unrelated else Role.HOLDER
-        yield from self._request("convert", {"lock": self._id, "mode": mode}, wait, done)
+        yield from self._request("convert", {"lock": self._id, "mode": mode, **nesting}, wait, done)
         if self._is_lost():  # The process may have stalled since the response was sent.
             self.check()
 

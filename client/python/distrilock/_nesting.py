@@ -22,7 +22,7 @@ from ._errors import LockBusyError, LockError, LockLostError, Message, invalid, 
 from ._lock import BaseLock, Role
 from ._options import CALLBACKS
 from ._process import Process, current_process
-from ._session import TrackedLock
+from ._session import Session, TrackedLock
 from ._waiting import Steps, T, with_alarm
 
 WARNING_SECONDS = 2.0  # how long a request that seems nested waits before the client warns about it
@@ -216,6 +216,24 @@ def _admits_unrelated(lock: BaseLock, options: Message) -> bool:
     as that owner's, and report a deadlock that does not exist.
     """
     return lock._has_block and lock._options.get("owner") in (None, options.get("owner"))
+
+
+def enclosing_fields(session: Session) -> Message:
+    """
+    Returns the request fields that tell the server which blocks surround a wait, so that it can detect a deadlock
+    with other programs [P-195]. The locks of every client count, because each of them stays held meanwhile.
+    """
+    sections = _sections.get()
+    if not sections:
+        return {}
+    enclosing = [
+        {"session": lock._session.hello["session"], "lock": lock._id, "proven": section.is_callers()}
+        for section in sections
+        if (lock := section.lock) and not section.has_left and not lock._process.is_parent and lock.held
+    ]
+    enclosing.sort(key=lambda outer: not outer["proven"])
+    del enclosing[session.hello["limits"].get("enclosingMax", 0):]
+    return {"enclosing": enclosing} if enclosing else {}
 
 
 def guard_wait(

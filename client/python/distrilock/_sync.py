@@ -14,7 +14,7 @@ from ._errors import LockBusyError, LockError, Message, ignoring
 from ._jobs import JobCall, JobContext, Schedule
 from ._lease import BaseLease, acquire_lease, find_lease
 from ._lock import BaseLock, release_quietly
-from ._nesting import Section, enter_handle, exit_handle, is_used_by_thread
+from ._nesting import Section, enclosing_fields, enter_handle, exit_handle, is_used_by_thread
 from ._options import (
     AcquireOptions, CALLBACKS, Duration, HoldOptions, LeaseOptions, Names, OnceOptions, check_options,
 )
@@ -76,7 +76,7 @@ class Lock(BaseLock):
         requesting a downgrade, always assume the weaker mode. Raises LockBusyError at once while another thread
         shares the lock without having passed it as `within`.
         """
-        run(self._convert(mode, wait))
+        run(self._convert(mode, wait, enclosing_fields(self._session)))
 
     def renew(self, ttl: Optional[Duration] = None, *, at_least: Optional[Duration] = None) -> None:
         """
@@ -335,7 +335,8 @@ class Client(BaseClient[Lock]):
 
         Raises LockBusyError if someone else still has the lock after `wait`, ConnectionError if the server or
         its store is unavailable, InvalidRequestError for an invalid name or option, and a LockError with the
-        code DEADLOCK if the request could wait for the lock of an enclosing block in this thread.
+        code DEADLOCK if the request could wait for the lock of an enclosing block in this thread, or would
+        deadlock with another program that waits for that lock.
         """
         taken: List[Lock] = []
         try:

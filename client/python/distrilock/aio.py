@@ -25,7 +25,7 @@ from ._errors import LockBusyError, LockError, Message, ignoring
 from ._jobs import JobCall, JobContext, Schedule
 from ._lease import BaseLease, acquire_lease, find_lease
 from ._lock import BaseLock, release_quietly
-from ._nesting import Section, enter_handle, exit_handle, is_used_by_context
+from ._nesting import Section, enclosing_fields, enter_handle, exit_handle, is_used_by_context
 from ._options import (
     AcquireOptions, CALLBACKS, Duration, HoldOptions, LeaseOptions, Names, OnceOptions, check_options,
 )
@@ -102,7 +102,7 @@ class Lock(BaseLock):
         Changes the mode without releasing the lock. A cancelled conversion may still complete, updating
         `mode` and `token`, so assume the weaker of the two modes.
         """
-        await _run(self._convert(mode, wait))
+        await _run(self._convert(mode, wait, enclosing_fields(self._session)))
 
     async def renew(self, ttl: Optional[Duration] = None, *, at_least: Optional[Duration] = None) -> None:
         """Extends the lock by `ttl` from now. Renewal is automatic, so you need this only to change it."""

@@ -106,6 +106,7 @@ const COMMAND_FIELDS = fieldsOf<SavedRequest["command"]>({
   slots: 0,
   waitMs: 0,
   owner: 0,
+  enclosing: 0,
   reason: 0,
   labels: 0,
   ttlMs: 0,

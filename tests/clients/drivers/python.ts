@@ -24,6 +24,7 @@ export const PYTHON: ClientUnderTest = {
     "attempts",
     "nesting",
     "deadlocks",
+    "cycles",
     "closing",
     "elections",
     "sessions",

@@ -150,11 +150,12 @@ export class LockFixture {
     return result.was;
   }
 
-  convert(session: string, lock: number, mode: Mode, { request, waitMs = Infinity }: {
+  convert(session: string, lock: number, mode: Mode, { request, waitMs = Infinity, enclosing }: {
     request: number;
     waitMs?: number;
+    enclosing?: Convert["enclosing"];
   }): void {
-    const command: Convert = { session: session as SessionId, request, lock, mode, waitMs };
+    const command: Convert = { session: session as SessionId, request, lock, mode, waitMs, enclosing };
     this.table.convert(command, this.now);
   }
 

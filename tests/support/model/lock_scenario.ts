@@ -5,6 +5,7 @@
  * a 1 EX             -> +a1            session a acquires x in EX as request 1, waiting for ever
  * b 1 PR y wait 50   ->                another name, a time limit (0 = try once)
  * b 2 EX y,z owner o -> -b2 DEADLOCK: b2 y   several names and an owner; the error lists the cycle
+ * b 3 EX z in b1,c1? ->                nested in the lock b1 for certain, and probably in c1
  * a off 1            -> =a1, +b1       release; off 1 7: as request 7 -> =a7 of 1
  * a cancel 1         -> -a1 CANCELLED, was waiting
  * a conv 1 PR as 7   -> ~a7 PR         converts lock 1 as request 7; wait as above
@@ -23,7 +24,7 @@
  * @module
  */
 import { deepEqual } from "node:assert/strict";
-import type { CycleParty } from "../../../client/protocol/messages.ts";
+import type { CycleParty, EnclosingLock } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import type { Effect, LockEvent, SessionId } from "../../../server/lock/commands.ts";
 import type { LockTableLimits } from "../../../server/lock/responses.ts";
@@ -99,6 +100,7 @@ function runFor(fixture: LockFixture, session: SessionId, args: string[]): strin
     fixture.convert(session, lock, rest[1] as Mode, {
       request,
       waitMs: Number(optionValue(rest, "wait") ?? Infinity),
+      enclosing: parseEnclosing(rest),
     });
   } else if (verb === "renew") {
     const ttl = optionValue(rest, "ttl");
@@ -113,7 +115,7 @@ function runFor(fixture: LockFixture, session: SessionId, args: string[]): strin
   return [];
 }
 
-const OPTIONS = ["wait", "owner", "ttl", "hold", "yield", "reason"];
+const OPTIONS = ["wait", "owner", "ttl", "hold", "yield", "reason", "in"];
 
 /** Parses an acquire's names and options. */
 export function parseAcquire(rest: string[]) {
@@ -126,7 +128,14 @@ export function parseAcquire(rest: string[]) {
     ttlMs: rest.includes("ttl") ? Number(optionValue(rest, "ttl")) : undefined,
     maxHoldMs: rest.includes("hold") ? Number(optionValue(rest, "hold")) : undefined,
     yieldNotice: rest.includes("yield"),
+    enclosing: parseEnclosing(rest),
   };
+}
+
+function parseEnclosing(args: string[]): EnclosingLock[] | undefined {
+  return optionValue(args, "in")?.split(",").map((outer) => {
+    return { session: outer[0]!, lock: parseInt(outer.slice(1)), proven: !outer.endsWith("?") };
+  });
 }
 
 /** Returns the argument that follows `key`, if any. */

@@ -169,6 +169,7 @@ function explained(
   external: ReadonlyMap<string, Mode> = new Map(),
 ): ExplainedName[] {
   return explain(name, {
+    nestedWaits: fixture.table.nestedWaits,
     resources: fixture.table.resources,
     epochMs: 1_000,
     namesMax: EXPLAIN_NAMES_MAX,

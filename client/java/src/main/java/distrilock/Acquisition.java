@@ -16,6 +16,7 @@ final class Acquisition extends Operation<SessionLock> {
   private SessionLock granted;
 
   private int lostGrants;
+  private boolean mayFailInCycle = true;
 
   /** Takes the thread that will own the lock, or null. */
   Acquisition(SessionPool pool, LockRequest request, Thread thread) {
@@ -37,10 +38,23 @@ final class Acquisition extends Operation<SessionLock> {
     granted = null;
     DeadlockException deadlock = pool.nesting.check(thread, request);
     if (deadlock == null) {
-      send("acquire", fields, this::onResponse);
+      var call = new Call("acquire", fields, this::onResponse);
+      call.beforeWrite = request.isTry() ? null : this::addEnclosing;
+      send(call);
     } else {
       fail(deadlock);
     }
+  }
+
+  /** Leaves a deadlock with other threads to this request's timeout. Call it before the start. */
+  Acquisition timingOutInCycle() {
+    mayFailInCycle = false;
+    return this;
+  }
+
+  private void addEnclosing(Message hello) {
+    long limit = hello.object("limits").number("enclosingMax");
+    fields.put("enclosing", pool.nesting.describe(thread, limit, mayFailInCycle));
   }
 
   @Override

@@ -1,6 +1,7 @@
 package distrilock;
 
 import java.util.Map;
+import java.util.function.Consumer;
 
 /** A request that awaits its response in a {@link Session}. The monitor guards its state. */
 final class Call {
@@ -19,6 +20,9 @@ final class Call {
 
   /** Whether the call is idempotent, and is repeated after {@code STORE_UNAVAILABLE} [P-109]. */
   boolean isPersistent;
+
+  /** Runs before each write with the server's hello, and may adjust the fields. Can be null. */
+  Consumer<Message> beforeWrite;
 
   long id;
   int writes;

@@ -2,22 +2,28 @@ package distrilock;
 
 import java.util.ArrayList;
 import java.util.HashMap;
+import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 
 /** Tracks which thread holds which names, to handle nested requests. Requires the monitor. */
 final class Nesting {
   private record Key(Thread thread, String name) {}
 
   private final Map<Key, List<SessionLock>> held = new HashMap<>();
+  private final Map<Thread, Set<SessionLock>> byThread = new HashMap<>();
 
   void add(Thread thread, SessionLock lock) {
+    byThread.computeIfAbsent(thread, key -> new LinkedHashSet<>()).add(lock);
     for (Grant grant : lock.grants()) {
       held.computeIfAbsent(new Key(thread, grant.name()), key -> new ArrayList<>(1)).add(lock);
     }
   }
 
   void remove(Thread thread, SessionLock lock) {
+    byThread.computeIfPresent(
+        thread, (key, locks) -> locks.remove(lock) && locks.isEmpty() ? null : locks);
     for (Grant grant : lock.grants()) {
       held.computeIfPresent(
           new Key(thread, grant.name()),
@@ -47,6 +53,24 @@ final class Nesting {
       }
     }
     return null;
+  }
+
+  /**
+   * Lists up to {@code limit} locks of a thread for the server's deadlock detection [P-195], or
+   * returns null if there are none. A lock with a lease time ends without its thread, so it proves
+   * nothing.
+   */
+  List<?> describe(Thread thread, long limit, boolean mayProve) {
+    Set<SessionLock> locks = byThread.get(thread);
+    if (locks == null || limit == 0) {
+      return null;
+    }
+    var described = new ArrayList<Map<String, Object>>();
+    for (SessionLock lock : locks.stream().limit(limit).toList()) {
+      boolean isProven = mayProve && !lock.endsByItself();
+      described.add(Json.object("session", lock.session.id(), "lock", lock.id, "proven", isProven));
+    }
+    return described;
   }
 
   private boolean holdsBlockingLock(Thread thread, String name) {

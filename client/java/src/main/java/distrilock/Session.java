@@ -59,6 +59,7 @@ final class Session {
   private Connection connection;
   private Heartbeat heartbeat;
   private Future<?> timer;
+  private String id;
   private long lastId;
   private boolean isDraining;
 
@@ -85,6 +86,11 @@ final class Session {
       openDeadline = Moment.now().plus(pool.settings.connectTimeoutMs);
     }
     return state != State.ENDED && !isDraining;
+  }
+
+  /** Returns the public id of a session that has opened. */
+  String id() {
+    return id;
   }
 
   boolean hasOpened() {
@@ -175,6 +181,9 @@ final class Session {
     if (call.writes++ == 0) {
       call.sent = Moment.now();
     }
+    if (call.beforeWrite != null) {
+      call.beforeWrite.accept(connection.hello);
+    }
     String frame = Connection.frame(call.id, call.op, call.fields);
     if (frame.length() <= REQUEST_BYTES_MAX) {
       connection.send(frame);
@@ -248,6 +257,7 @@ final class Session {
     }
     if (state == State.OPENING) {
       heartbeat = new Heartbeat(opened.helloSent);
+      id = opened.hello.string("session");
     }
     state = State.ATTACHED;
     connection = opened;

@@ -136,11 +136,13 @@ final class ThreadLock implements FencedLock {
     // Until its release, this thread's own lost lock would block the new one.
     pool.monitor.run(() -> pool.holds.releaseLost(keys));
     Thread thread = Thread.currentThread();
-    if (leaseTime == null) {
-      return new Acquisition(pool, terms, thread).start();
-    }
     var limits = terms.limits(pool.settings);
-    return new Acquisition(pool, terms.ttl(leaseTime), thread, limits, Moment.FOREVER_MS).start();
+    Acquisition acquisition =
+        leaseTime == null
+            ? new Acquisition(pool, terms, thread)
+            : new Acquisition(pool, terms.ttl(leaseTime), thread, limits, Moment.FOREVER_MS);
+    // A timed tryLock is the usual way to back out of a deadlock, and its caller expects false.
+    return (terms.has("wait") ? acquisition.timingOutInCycle() : acquisition).start();
   }
 
   // Unlocking
