@@ -44,9 +44,27 @@ export async function loadTracing(rules: readonly NameClassRule[]): Promise<Trac
   if (!(API_SYMBOL in globalThis)) return undefined;
   const { trace, context } = await import("@opentelemetry/api");
   const tracer = trace.getTracer("distrilock", SOFTWARE_VERSION);
+  // This span never ends, so it is not exported.
+  keepUrlsOutOfSpans(Object.getPrototypeOf(tracer.startSpan("")));
   const within: TracingApi["within"] = (parent, work) =>
     context.with(trace.setSpanContext(context.active(), parent), work);
   return new Tracing({ tracer, context, within }, new NameClasses(rules));
+}
+
+/** The start of a path that names its route. What follows can be a lock name or a key. */
+const ROUTE =
+  /^\/(?:v1\/[a-z]+|(?:get|release)[Ll]ock|terraform|distrilock|status|metrics|livez|readyz)(?=\/|$)/;
+
+/**
+ * A runtime workaround: Deno 2.9 records the URL of every incoming request before the handler runs, and can
+ * neither omit nor replace an attribute. DoubleDutch's clients send their keys in the URL.
+ */
+function keepUrlsOutOfSpans(prototype: Span): void {
+  const { setAttribute } = prototype;
+  prototype.setAttribute = function (key, value) {
+    if (key === "url.full" || key === "url.query") return this;
+    return setAttribute.call(this, key, key === "url.path" ? ROUTE.exec(String(value))?.[0] ?? "/" : value);
+  };
 }
 
 /**

@@ -2,6 +2,7 @@
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { connect } from "../../../mod.ts";
 import { startDaemonProcess } from "../../support/daemon/daemon.ts";
+import { RestPeer } from "../../support/daemon/rest_peer.ts";
 import { eventually } from "../../support/eventually.ts";
 import { startWebhook } from "../../support/daemon/webhook.ts";
 
@@ -109,6 +110,33 @@ Deno.test("an HTTP lock joins the trace of its request", async () => {
     () => collector.spans.find(({ name }) => name === "lock.wait"),
   );
   equal(wait.traceId, traceId);
+});
+
+Deno.test("[I-26] the spans of HTTP requests contain no key and no lock name", async () => {
+  await using collector = startCollector();
+  await using daemon = await startDaemonProcess({
+    flags: ["--api-key", "secret-api-key"],
+    environment: {
+      OTEL_DENO: "true",
+      OTEL_EXPORTER_OTLP_ENDPOINT: collector.url,
+      OTEL_EXPORTER_OTLP_PROTOCOL: "http/json",
+      OTEL_BSP_SCHEDULE_DELAY: "20",
+    },
+  });
+  const rest = new RestPeer(daemon);
+  const lines = [
+    "GET /releaseLock/secret-name/secret-key?auth=secret-api-key",
+    "DELETE /releaselock?lockname=secret-name&token=secret-key&auth=secret-api-key",
+    "DELETE /v1/locks/secret-id.1",
+    "GET /secret-typo",
+  ];
+  for (const line of lines) await rest.request(line);
+  await (await connect(`${daemon.webSocketUrl}?key=secret-key`)).close();
+  const requestSpans = () => collector.spans.filter(({ name }) => !name.startsWith("lock."));
+  await eventually("every request has a span", () => requestSpans().length > lines.length);
+  ok(!JSON.stringify(collector.spans).includes("secret"), JSON.stringify(requestSpans().map(attributesOf)));
+  const paths = requestSpans().slice(0, lines.length).map((span) => attributesOf(span)["url.path"]);
+  deepEqual(paths, ["/releaseLock", "/releaselock", "/v1/locks", "/"]);
 });
 
 Deno.test("traces do not contain the URL of --notify-url, even if a request fails", async () => {
