@@ -34,7 +34,19 @@ export async function checkPostgres(
   const trial = await checkWrites(calls, "doctor", {
     slow: "check the latency of the disk and of the replica",
   });
-  return { findings: [connected, size, ...checkState(state), trial] };
+  return { findings: [connected, size, await checkGrantees(calls), ...checkState(state), trial] };
+}
+
+async function checkGrantees(calls: PostgresCalls): Promise<Finding> {
+  const privileges = findings("privileges");
+  const grantees = await orFault(() => calls.readGrantees());
+  if (grantees instanceof KvFault) return privileges.fail(grantees.message);
+  if (grantees.length === 0) return privileges.ok("the table is not granted to other roles");
+  const roles = grantees.join(", ");
+  return privileges.warn(
+    `other roles have privileges on the table, which bypass the access keys: ${roles}`,
+    `unless they need them, run: REVOKE ALL ON distrilock FROM ${roles}`,
+  );
 }
 
 function checkState(state: PostgresState): Finding[] {

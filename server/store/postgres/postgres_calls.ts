@@ -128,6 +128,13 @@ export class PostgresCalls implements KvCalls, Disposable {
     });
   }
 
+  /** Resolves to the other roles with privileges on the table, quoted for SQL. Rejects with a KvFault. */
+  readGrantees(): Promise<string[]> {
+    return this.#call(this.#options.callMs, async ({ connection }) => {
+      return (await connection.query<{ name: string }>(sql.LIST_OTHER_GRANTEES)).map(({ name }) => name);
+    });
+  }
+
   checkSolePrimary(): Promise<void> {
     return this.#primary.checkIsSole();
   }

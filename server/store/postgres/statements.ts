@@ -7,6 +7,16 @@
  * @module
  */
 
+/** Selects the roles, other than its owner, that have a privilege on the table or on one of its columns. */
+const GRANTEES = `
+select distinct case when acl.grantee = 0 then 'PUBLIC' else acl.grantee::regrole::text end as name
+from pg_class join pg_attribute on attrelid = pg_class.oid, aclexplode(relacl || attacl) acl
+where pg_class.oid = 'distrilock'::regclass and acl.grantee <> relowner`;
+
+/** The names are quoted for SQL. */
+export const LIST_OTHER_GRANTEES = `
+select name from (${GRANTEES}) grantees where name <> quote_ident(current_user) order by name collate "C"`;
+
 /**
  * Creates the table, and the function that implements `KvCalls.transact`. A function can change settings
  * before it waits for a lock, and can read the head again after it has lost a race, which a plain statement
@@ -16,12 +26,19 @@ export const CREATE = `
 set local lock_timeout = 1000;
 set local client_min_messages = error;
 
-do $$ begin
+do $$
+declare
+  role_name text;
+begin
   -- "if not exists" would look only in the first schema, and hide a table in a later one behind an empty one.
   if to_regclass('distrilock') is null then
     -- Truncation by VACUUM takes an exclusive lock, which would stall the commits.
     create table distrilock (key text collate "C" primary key, value bytea not null)
       with (vacuum_truncate = off);
+    -- Default privileges can open every new table to other roles, such as those of a public data API.
+    for role_name in ${GRANTEES} loop
+      execute 'revoke all on distrilock from ' || role_name;
+    end loop;
   end if;
 end $$;
 

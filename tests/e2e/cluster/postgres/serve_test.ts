@@ -122,6 +122,31 @@ Deno.test("[I-21] doctor creates nothing and finds damage, which repair fixes", 
   deepEqual([await tryToTake(daemon, "a"), await tryToTake(daemon, "b")], [423, 201]);
 });
 
+Deno.test(
+  "[smoke:postgres] [I-10] the table inherits no grants, and doctor names later ones",
+  { ignore },
+  async () => {
+    await using server = await PostgresServer.create();
+    await server.query(`create role anon; create role "Data API";
+    alter default privileges for role distrilock grant all on tables to anon, "Data API" with grant option;
+    alter default privileges for role distrilock in schema public grant select on tables to public`);
+    await using daemon = await startOnPostgres(server.url);
+    equal(await tryToTake(daemon, "a"), 201);
+    const mayUse = "select rolname from pg_roles where rolname in ('anon', 'Data API') " +
+      "and has_table_privilege(oid, 'distrilock', 'select, insert, update, delete, truncate')";
+    deepEqual(await server.query(mayUse), []);
+    const doctor = async () => (await runCommand("", ["doctor", "--postgres", server.url])).output;
+    match(await doctor(), /ok +privileges/);
+    await server.query(
+      `grant select on distrilock to public; grant update (value) on distrilock to "Data API"`,
+    );
+    match(
+      await doctor(),
+      /warn +privileges +.*"Data API", PUBLIC[^]*REVOKE ALL ON distrilock FROM "Data API", PUBLIC/,
+    );
+  },
+);
+
 Deno.test("[I-21] a restored dump is noticed although no daemon has run meanwhile", { ignore }, async () => {
   await using server = await PostgresServer.create();
   await using daemon = await startOnPostgres(server.url);
