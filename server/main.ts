@@ -103,19 +103,24 @@ Every option can also be set in the environment or in the --config file: --http-
       operands: "new|hash|check …",
       summary: "Generate, hash or check access keys",
       description:
-        `"new SUBJECT RULE… [expires:DATE]" generates an access key. It prints the secret key to standard error, and the entry for the server's --access-keys file to standard output.
+        `"new SUBJECT RULE… [expires:DATE]" generates an access key. It writes the secret key to --key-file, or else to standard error, and prints the entry for the server's --access-keys file to standard output.
 
 "hash SUBJECT RULE… [expires:DATE]" prints the entry for an existing key, read from standard input.
 
 "check FILE" validates an access keys file.
 
 SUBJECT names the user or service. RULE grants permissions on lock names, as in read,acquire:invoice/* or read,acquire,break,admin:*. A leading ! denies them, as in !break:invoice/*. DATE has the form 2027-07-01 or 2027-07-01T12:00Z.`,
-      options: [],
+      options: [{
+        name: "key-file",
+        value: "PATH",
+        isPath: true,
+        help: "With new: create this private file for the key",
+      }],
       examples: [[
-        "distrilock access-key new billing 'read,acquire:*' >>access-keys 2>billing.key",
+        "distrilock access-key new billing 'read,acquire:*' --key-file billing.key >>access-keys",
         "Create a key for the billing service",
       ]],
-      run: async ({ operands }) => await (await import("./cli/access_key.ts")).accessKey(operands),
+      run: async (args) => await (await import("./cli/access_key.ts")).accessKey(args),
     },
     ...(await import("../agents/commands.ts")).AGENT_COMMANDS,
   ];

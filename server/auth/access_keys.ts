@@ -183,7 +183,9 @@ function readAccessKeysFile(path: string, log: Log): AccessKeyEntry[] {
         expected: "0640 or stricter",
       });
     }
-    const entries = parseAccessKeys(Deno.readTextFileSync(path));
+    const text = Deno.readTextFileSync(path);
+    const entries = parseAccessKeys(text);
+    for (const warning of accessKeysWarnings(text)) log.warn("access_keys.narrow_rule", { path, warning });
     const anonymous = entries.some(({ digest }) => digest === null);
     log.info("access_keys.loaded", { path, accessKeys: entries.length - Number(anonymous), anonymous });
     return entries;
@@ -222,10 +224,11 @@ export class AccessKeysFileError extends Error {
   override readonly name = "AccessKeysFileError";
 }
 
+const LINE_BREAK = /\r?\n/;
 /** Fields are separated by whitespace, unless a backslash precedes it. */
 const FIELD_OR_COMMENT = /#.*|(?:\\.|\S)+/gs;
 /** A rule's pattern: literal text with backslash escapes, and an optional wildcard at the end. */
-const PATTERN = /^((?:\\[\s*"\\]|[^\s*"\\])*)(\*?)$/;
+const PATTERN = /^((?:\\[\s*"\\/]|[^\s*"\\])*)(\*?)$/;
 export const SUBJECT = /^[A-Za-z0-9][A-Za-z0-9._@-]{0,63}$/;
 const DIGEST = /^sha256:([0-9a-fA-F]{64})$/;
 const ANONYMOUS = "anonymous";
@@ -249,8 +252,8 @@ const DATE = /^\d{4}-\d\d-\d\d(T\d\d:\d\d(:\d\d)?Z)?$/;
 export function parseAccessKeys(text: string): AccessKeyEntry[] {
   const entries: AccessKeyEntry[] = [];
   const lineByKey = new Map<string, number>();
-  for (const [index, line] of text.split(/\r?\n/).entries()) {
-    const fields = line.match(FIELD_OR_COMMENT)?.filter((field) => !field.startsWith("#")) ?? [];
+  for (const [index, line] of text.split(LINE_BREAK).entries()) {
+    const fields = fieldsOf(line);
     if (fields.length === 0) continue;
     const entry = parseLine(fields, index + 1);
     const key = entry.digest?.toString("hex") ?? ANONYMOUS;
@@ -260,6 +263,10 @@ export function parseAccessKeys(text: string): AccessKeyEntry[] {
     entries.push(entry);
   }
   return entries;
+}
+
+function fieldsOf(line: string): string[] {
+  return line.match(FIELD_OR_COMMENT)?.filter((field) => !field.startsWith("#")) ?? [];
 }
 
 function parseLine(
@@ -350,7 +357,8 @@ export interface RuleFault {
  * | `read,acquire:invoice/*` | may read and acquire all names that begin with `invoice/` |
  * | `acquire:deploy` | may acquire the name `deploy` and no other |
  * | `!acquire:invoice/closed/*` | may not acquire names that begin with `invoice/closed/` |
- * | `acquire:Q3\ report` | a backslash escapes a space, `*`, `"` or backslash |
+ * | `!acquire:invoice/closed/` | the same, but a grant needs the `*` |
+ * | `acquire:Q3\ report` | a backslash escapes a space, `*`, `"`, slash or backslash |
  * | `read,acquire,break,admin:*` | may do everything; `admin` requires the pattern `*` |
  *
  * Each permission is evaluated separately, and the longest matching pattern wins. On a tie, an exact name
@@ -387,8 +395,32 @@ export function parseRule(text: string): readonly Rule[] | RuleFault {
       return { fault: `${permission} applies to the whole server, so its pattern must be "*"` };
     }
     rules.push({ permission, allows: not === "", pattern, whole });
+    if (not !== "" && endsWithSlash(shape)) rules.push({ permission, allows: false, pattern, whole: false });
   }
   return rules;
+}
+
+/** Whether a pattern ends with an unescaped slash, which commands such as `ls` read as everything below. */
+function endsWithSlash(pattern: string): boolean {
+  return pattern.match(/\\.|./gs)?.at(-1) === "/";
+}
+
+/**
+ * Returns advice for each grant in a line that ends with a slash. It covers only that one name, because
+ * reading it as a prefix would widen the permissions in existing files.
+ */
+export function narrowGrants(line: string): string[] {
+  return fieldsOf(line).filter((field) => !field.startsWith("!") && endsWithSlash(field)).map((rule) =>
+    `The rule "${rule}" covers only the one name that ends with a slash. Write "${rule}*" for everything ` +
+    `below, or "${rule.slice(0, -1)}\\/" for that name.`
+  );
+}
+
+/** Returns the {@link narrowGrants} of a valid access keys file, with their line numbers. */
+export function accessKeysWarnings(text: string): string[] {
+  return text.split(LINE_BREAK).flatMap((line, index) =>
+    narrowGrants(line).map((advice) => `Line ${index + 1}: ${advice}`)
+  );
 }
 
 /**

@@ -5,30 +5,49 @@
  * @module
  */
 import { Buffer } from "node:buffer";
-import { readFileSync } from "node:fs";
-import { UsageError } from "../../client/cli/command.ts";
-import { printData } from "../../client/cli/output.ts";
+import { existsSync, readFileSync, writeFileSync } from "node:fs";
+import { type ParsedArgs, UsageError } from "../../client/cli/command.ts";
+import { printData, printMessage } from "../../client/cli/output.ts";
+import { isPlainPath } from "../../client/protocol/secrets.ts";
 import {
   accessKeyDigest,
   accessKeyFault,
   AccessKeysFileError,
+  accessKeysWarnings,
+  narrowGrants,
   newAccessKey,
   parseAccessKeys,
 } from "../auth/access_keys.ts";
 
 /** Runs the `new`, `hash` or `check` subcommand. */
-export async function accessKey([verb = "", ...args]: readonly string[]): Promise<void> {
-  if (verb === "check") return void await printData(checkAccessKeys(args[0]));
-  const accessKey = verb === "new" ? newAccessKey() : readFileSync(0, "utf8").trim();
-  const line = accessKeyLine(accessKey, args);
-  if (verb === "new") {
-    // Omit the note when stderr is redirected: --access-key-file expects a file with only the key.
-    const note = Deno.stderr.isTerminal()
-      ? "Save this access key now. It is not stored and cannot be shown again.\n"
-      : "";
-    Deno.stderr.writeSync(new TextEncoder().encode(`${accessKey}\n${note}`));
+export async function accessKey(args: ParsedArgs): Promise<void> {
+  const [verb = "", ...operands] = args.operands;
+  const keyFile = args.text("key-file");
+  if (keyFile !== undefined && verb !== "new") {
+    throw new UsageError('Option --key-file applies only to "new".');
   }
+  if (verb === "check") return void await printData(checkAccessKeys(operands[0]));
+  const accessKey = verb === "new" ? newAccessKey() : readFileSync(0, "utf8").trim();
+  const line = accessKeyLine(accessKey, operands);
+  if (keyFile !== undefined) saveKey(accessKey, keyFile);
+  else if (verb === "new") showKey(accessKey);
   await printData(line);
+}
+
+function saveKey(accessKey: string, path: string): void {
+  try {
+    writeFileSync(path, `${accessKey}\n`, { flag: "wx", mode: 0o600 });
+  } catch (cause) {
+    throw new UsageError(`Cannot create --key-file: ${(cause as Error).message}.`, { cause });
+  }
+}
+
+function showKey(accessKey: string): void {
+  // Omit the note when stderr is redirected: --access-key-file expects a file with only the key.
+  const note = Deno.stderr.isTerminal()
+    ? "Save this access key now. It is not stored and cannot be shown again.\n"
+    : "";
+  Deno.stderr.writeSync(new TextEncoder().encode(`${accessKey}\n${note}`));
 }
 
 /**
@@ -47,18 +66,26 @@ export function accessKeyLine(accessKey: string, [subject = "", ...rules]: reado
     if (!(error instanceof AccessKeysFileError)) throw error;
     throw new UsageError(`Invalid access key entry: ${error.message}`, { cause: error });
   }
+  const [advice] = narrowGrants(line);
+  if (advice) throw new UsageError(advice);
   return `${line}\n`;
 }
 
 /**
- * Validates an access keys file and returns a summary of its entries.
+ * Validates an access keys file prints its warnings, and returns a summary of its entries.
  *
  * @throws {UsageError} if the file is unreadable or invalid.
  */
 export function checkAccessKeys(path: string | undefined): string {
   if (path === undefined) throw new UsageError("Missing argument: the access keys file to check.");
+  if (!isPlainPath(path) && !existsSync(path)) {
+    throw new UsageError("Cannot find the access keys file. Pass its path, not a key.");
+  }
   try {
-    return parseAccessKeys(readFileSync(path, "utf8")).map(({ subject, digest, expiresWallMs }) => {
+    const text = readFileSync(path, "utf8");
+    const entries = parseAccessKeys(text);
+    for (const warning of accessKeysWarnings(text)) printMessage(warning);
+    return entries.map(({ subject, digest, expiresWallMs }) => {
       const proof = digest ? "access key" : "anonymous";
       const word = expiresWallMs <= Date.now() ? "expired at" : "until";
       const end = expiresWallMs === Infinity ? "" : `, ${word} ${new Date(expiresWallMs).toISOString()}`;

@@ -1,5 +1,6 @@
 // Access key administration: the CLI, the key file and reloading on SIGHUP.
-import { equal, match, ok } from "node:assert/strict";
+import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
+import { createHash } from "node:crypto";
 import { fileURLToPath } from "node:url";
 import { connect } from "../../../client/mod.ts";
 import { daemonPermissions, startDaemonProcess, temporaryDirectory } from "../../support/daemon/daemon.ts";
@@ -63,4 +64,49 @@ Deno.test("the check command and the daemon both reject an invalid access key fi
   ]);
   equal(served.code, 69);
   match(served.errors, /Cannot load the access keys file ".*": line 2: field 2 must be/);
+});
+
+Deno.test("[I-10] a denial that ends with a slash covers everything below, and such a grant is never widened", async () => {
+  using directory = temporaryDirectory();
+  const path = `${directory.path}/access-keys`;
+  const intern = await accessKey("new", "intern", "read,acquire:*", "!read,acquire:payroll/");
+  Deno.writeTextFileSync(path, `${intern.line}public anonymous acquire:invoice/\n`, { mode: 0o600 });
+  await using daemon = await startDaemonProcess({
+    directory: directory.path,
+    flags: ["--access-keys", path],
+  });
+  await using client = await connect(daemon.url, { accessKey: intern.errors.trim() });
+  for (const name of ["payroll/run", "payroll/"]) await rejects(client.acquire(name), { code: "DENIED" });
+  await client.acquire("payroll");
+  await using anonymous = await connect(daemon.url);
+  await rejects(anonymous.acquire("invoice/1"), { code: "DENIED" });
+
+  const advice = /Write "acquire:invoice\/\*"/;
+  const [refused, checked] = [
+    await accessKey("new", "a", "acquire:invoice/"),
+    await accessKey("check", path),
+  ];
+  deepEqual([refused.code, refused.line, checked.code], [64, "", 0]);
+  match(refused.errors, advice);
+  match(checked.errors, /line 2: /i);
+  match(checked.errors, advice);
+  match(String(daemon.log.find(({ event }) => event === "access_keys.narrow_rule")?.warning), advice);
+  equal((await accessKey("new", "a", "acquire:invoice\\/")).code, 0, "an escaped slash is an exact name");
+});
+
+Deno.test("[I-26] --key-file is private, is never overwritten, and is not created after a typo", async () => {
+  using directory = temporaryDirectory();
+  const path = `${directory.path}/team.key`;
+  const create = (rule: string) =>
+    run(["--allow-read", "--allow-write"], ["access-key", "new", "team", rule, "--key-file", path]);
+  match((await create("aquire:*")).errors, /unknown permission/);
+  deepEqual([...Deno.readDirSync(directory.path)], []);
+  const created = await create("acquire:*");
+  const key = Deno.readTextFileSync(path).trim();
+  deepEqual([created.errors, Deno.statSync(path).mode! & 0o777], ["", 0o600]);
+  ok(created.line.includes(createHash("sha256").update(key).digest("hex")));
+  const again = await create("acquire:*");
+  deepEqual([again.code, again.line, Deno.readTextFileSync(path).trim()], [64, "", key]);
+  const misplaced = await accessKey("check", key);
+  ok(misplaced.code === 64 && !misplaced.errors.includes(key), misplaced.errors);
 });
