@@ -98,7 +98,9 @@ export class Daemon {
       clock,
       poll: new IoPoll(),
       audit,
-      notifier: notifyUrl === null ? undefined : new Notifier({ url: notifyUrl, serverName, log, fetch }),
+      notifier: notifyUrl === null
+        ? undefined
+        : new Notifier({ url: notifyUrl, includesOutput: config.notifyOutput, serverName, log, fetch }),
       authenticator: keys?.authenticator ?? NO_AUTHENTICATION,
       reloads: this.#reloads.counts,
       history,

@@ -167,7 +167,7 @@ const SCHEDULE_OPTIONS: readonly OptionSpec[] = [
   {
     name: "tz",
     value: "ZONE",
-    help: "Time zone of the periods, such as Europe/Berlin (default: $CRON_TZ, or this host's)",
+    help: "Time zone of the periods, such as Europe/Berlin (default: $CRON_TZ, the job's, or this host's)",
   },
 ];
 

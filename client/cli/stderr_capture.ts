@@ -14,12 +14,15 @@ import { resolve as resolvePath } from "node:path";
 import { isatty } from "node:tty";
 import { isSettledFirst } from "../typescript/connection.ts";
 import { JOB_ERROR_BYTES_MAX } from "../protocol/limits.ts";
+import { maskCredentials } from "../protocol/secrets.ts";
 import { toolPath } from "./child.ts";
 import { process } from "./output.ts";
 import { IS_WINDOWS } from "./windows.ts";
 
 /** How long to wait for the rest of the output, which never ends while a background process has the pipe. */
 const DRAIN_TIMEOUT_MS = 500;
+/** Much more than is recorded, because the password of a URL whose start was cut off would not be masked. */
+const TAIL_BYTES = 16 * JOB_ERROR_BYTES_MAX;
 
 /**
  * Creates the pipe at the first of its arguments that works, and prints that path. A background job copies
@@ -50,7 +53,7 @@ export class StderrCapture {
     this.path = path;
     this.#relay = relay;
     relay.stdout!.on("data", (bytes: Uint8Array) => {
-      this.#tail = Buffer.concat([this.#tail, bytes]).subarray(-JOB_ERROR_BYTES_MAX);
+      this.#tail = Buffer.concat([this.#tail, bytes]).subarray(-TAIL_BYTES);
     });
     this.#ended = new Promise((resolve) => relay.stdout!.once("close", resolve));
   }
@@ -81,7 +84,7 @@ export class StderrCapture {
     return path === undefined ? undefined : new StderrCapture(relay, path);
   }
 
-  /** Call this once the command has exited. Resolves to the end of the output after it was passed on. */
+  /** Call this once the command has exited. Resolves to the masked end of the output, once passed on. */
   finish(): Promise<string> {
     return this.#text ??= this.#drain();
   }
@@ -89,6 +92,6 @@ export class StderrCapture {
   async #drain(): Promise<string> {
     this.#relay.stdin!.end();
     await isSettledFirst(this.#ended, AbortSignal.timeout(DRAIN_TIMEOUT_MS));
-    return new TextDecoder().decode(this.#tail);
+    return maskCredentials(new TextDecoder().decode(this.#tail)).slice(-JOB_ERROR_BYTES_MAX).toWellFormed();
   }
 }

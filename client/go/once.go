@@ -50,7 +50,8 @@ type JobResult struct {
 	// Skipped says why the job was not due: "succeeded", "paused", "postdated", "deferred", "missed" or
 	// "exhausted".
 	Skipped string
-	// Warning is set if the previous caller had another schedule or time zone, or if the job is postdated.
+	// Warning is set if the previous caller had another schedule, if this host is in another time zone than
+	// the job, or if the job is postdated.
 	// Log it, because hosts that disagree can each run the job, and a postdated job does not run at all.
 	Warning string
 }
@@ -71,6 +72,7 @@ func (c *Client) Once(
 		Schedule: job.Schedule,
 		Every:    toMillis(job.Every),
 		TZ:       job.TimeZone,
+		CronTZ:   zoneName(os.Getenv("CRON_TZ")),
 		LocalTZ:  localTimeZone(),
 		invoked:  time.Now(),
 	}
@@ -163,15 +165,21 @@ func (r *jobRunner) finish(ctx context.Context, l *Lock, runErr error) error {
 	return cmp.Or(runErr, lockErr)
 }
 
-// localTimeZone returns the zone in which cron schedules this process [P-122]. Package time knows it only as
+const systemZone = "/etc/localtime"
+
+// localTimeZone returns the zone of this process [P-122]. Package time knows it only as
 // "Local". The server rejects a zone that it needs and cannot interpret.
 func localTimeZone() string {
-	const systemZone = "/etc/localtime"
 	zone, ok := os.LookupEnv("TZ")
 	if !ok {
 		zone = systemZone
 	}
-	zone = strings.TrimPrefix(cmp.Or(os.Getenv("CRON_TZ"), zone, "UTC"), ":")
+	return cmp.Or(zoneName(zone), "UTC")
+}
+
+// zoneName resolves a setting of TZ, which can be the path of a zone file.
+func zoneName(setting string) string {
+	zone := strings.TrimPrefix(setting, ":")
 	if !strings.HasPrefix(zone, "/") {
 		return zone
 	}

@@ -84,6 +84,7 @@ type jobFields struct {
 	Schedule  string `json:"schedule,omitempty"`
 	Every     millis `json:"every,omitempty"`
 	TZ        string `json:"tz,omitempty"`
+	CronTZ    string `json:"cronTz,omitempty"`
 	LocalTZ   string `json:"localTz,omitempty"`
 	Now       int64  `json:"now,omitempty"`
 	Waited    int64  `json:"waited,omitempty"`

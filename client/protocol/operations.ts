@@ -132,6 +132,7 @@ const PERIOD_FIELDS = {
   /** An IANA time zone. */
   tz: "text?",
   /** The zone of the client's host, which applies if neither `tz` nor `schedule` names one. Absent: UTC. */
+  cronTz: "text?",
   localTz: "text?",
   /** The client's clock. Absent: the server's. */
   now: "time?",

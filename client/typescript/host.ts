@@ -76,17 +76,21 @@ export function hostName(): string | undefined {
 }
 
 /**
- * Returns the time zone in which cron schedules this process. The server rejects a zone that it cannot read,
+ * Returns the time zone of this process. The server rejects a zone that it cannot read,
  * whereas the runtime would silently use UTC.
  */
 export function timeZone(): string {
-  const setting = ["CRON_TZ", "TZ"]
-    .map((variable) => isPermitted({ name: "env", variable }) && environmentVariable(variable))
-    .find((value) => value);
-  if (setting) return zoneName(setting.replace(/^:/, ""));
+  const setting = zoneVariable("TZ");
+  if (setting) return setting;
   // POSIX reads an empty TZ as UTC.
   if (isPermitted({ name: "env", variable: "TZ" }) && HOST.process?.env?.TZ === "") return "UTC";
   return new Intl.DateTimeFormat().resolvedOptions().timeZone ?? "unknown";
+}
+
+/** Returns the zone that a variable names, if it is set. */
+export function zoneVariable(variable: "TZ" | "CRON_TZ"): string | undefined {
+  const setting = isPermitted({ name: "env", variable }) && environmentVariable(variable);
+  return setting ? zoneName(setting.replace(/^:/, "")) : undefined;
 }
 
 /** Resolves a setting of `TZ`, which can be the path of a zone file. See tzset(3). */

@@ -7,11 +7,12 @@ import { STEADY_CLOCK, wallTime } from "./clock.ts";
 import { isSettledFirst } from "./connection.ts";
 import { isDisconnect, LockBusyError, LockError, LockLostError } from "./errors.ts";
 import type { Failover } from "./failover.ts";
-import { timeZone } from "./host.ts";
+import { timeZone, zoneVariable } from "./host.ts";
 import { type Lock, reportForLock, sendForLock } from "./lock.ts";
 import { SCHEDULE_SEPARATOR } from "../protocol/job_text.ts";
 import { JOB_ERROR_BYTES_MAX } from "../protocol/limits.ts";
 import type { Checked, JobStart, ResponseByOperation } from "../protocol/messages.ts";
+import { maskCredentials } from "../protocol/secrets.ts";
 
 /** When a job is due, and how often it may run. */
 export interface JobParams
@@ -95,6 +96,7 @@ function periodFields({ schedule, every, tz }: JobParams, invokedMs: number): ob
     schedule: Array.isArray(schedule) ? schedule.join(SCHEDULE_SEPARATOR) : schedule,
     every,
     tz,
+    cronTz: zoneVariable("CRON_TZ"),
     localTz: timeZone(),
     now: wallTime(),
     waited: Math.round(STEADY_CLOCK.now() - invokedMs),
@@ -152,7 +154,7 @@ export function resultOfError(error: unknown, capture: boolean): JobResult {
   // Check by name, because `instanceof` fails across realms in Jest.
   const outcome = Object(error).name === "AbortError" ? "interrupted" : "failed";
   if (!capture) return { outcome };
-  return { outcome, error: describeError(error).slice(0, JOB_ERROR_BYTES_MAX) };
+  return { outcome, error: maskCredentials(describeError(error)).slice(0, JOB_ERROR_BYTES_MAX) };
 }
 
 /** Includes the causes, because `fetch` and Node's sockets report a refused connection only there. */

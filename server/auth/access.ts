@@ -9,8 +9,8 @@ import { clientText, isAccessKeyText } from "../../client/protocol/text.ts";
 import { refuse } from "../runtime/refusal.ts";
 
 /**
- * The permissions: see who holds a name, lock it, break other clients' locks, see the daemon's status and
- * health, and administer the daemon. `admin` includes `monitor`.
+ * The permissions: see who holds a name, lock it, break other clients' locks, see the daemon's status,
+ * health and metrics, and administer the daemon. `admin` includes `monitor`.
  */
 export const PERMISSIONS = ["read", "acquire", "break", "monitor", "admin"] as const;
 

@@ -52,8 +52,7 @@ export function denialOf(access: Access, request: Scope): Denial | undefined {
   if (permission === undefined) return undefined;
   const lacks = `lacks the ${permission} permission`;
   if (permission === "admin" || permission === "monitor") {
-    const isAllowed = access.allows(permission, WHOLE_DAEMON) || access.allows("admin", WHOLE_DAEMON);
-    return isAllowed ? undefined : deny(access, `run "${op}"`, lacks);
+    return allowsOnDaemon(access, permission) ? undefined : deny(access, `run "${op}"`, lacks);
   }
   const verb = VERBS[op] ?? op;
   if (prefix !== undefined && !access.allowsUnderPrefix(permission, prefix)) {
@@ -71,10 +70,19 @@ export function denialOf(access: Access, request: Scope): Denial | undefined {
   return deny(access, `${verb} "${displayName(denied)}"`, `${lacks} for this name`);
 }
 
-/** Metrics reveal the load, so they require the read permission for at least one name. */
+/** Whether `access` has a permission that applies to the whole daemon. */
+export function allowsOnDaemon(access: Access, permission: "admin" | "monitor"): boolean {
+  return access.allows(permission, WHOLE_DAEMON) || access.allows("admin", WHOLE_DAEMON);
+}
+
+/** Metrics reveal the load, so they require the monitor permission, or the read permission for some name. */
 export function denialOfScrape(access: Access): Denial | undefined {
-  if (access.allowsUnderPrefix("read", "")) return undefined;
-  return deny(access, "read metrics", "needs read permission on at least one name");
+  if (allowsOnDaemon(access, "monitor") || access.allowsUnderPrefix("read", "")) return undefined;
+  return deny(
+    access,
+    "read metrics",
+    "needs the monitor permission, or the read permission on at least one name",
+  );
 }
 
 function namesOf({ op, name, names, tree }: Scope): readonly string[] {

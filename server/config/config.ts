@@ -200,7 +200,7 @@ function checkedValue(option: Option<unknown>, given: RawValue | undefined, read
 }
 
 /**
- * Refuses a value that may be a secret instead of the path of its file. Later errors can then repeat the path.
+ * Refuses a value that may be a secret instead of its file's path. Later errors can then repeat the path.
  */
 function checkIsFile(source: string, path: string, readText: ReadText): void {
   if (isPlainPath(path)) return;

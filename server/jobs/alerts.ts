@@ -23,6 +23,11 @@ export function nextAlert(job: Job, previous: JobAlert | undefined): JobAlert | 
   return { state: "recovered", lastSuccessStart };
 }
 
+/** Removes the causes of a job's failures. They can contain secrets, and a chat channel has many readers. */
+export function withoutOutput(job: Job): Job {
+  return { ...job, runs: job.runs.map((run) => ({ ...run, error: undefined })) };
+}
+
 /** Describes an alert. Every daemon derives the same id for the same change. */
 export function notificationOf(job: Job, { state }: JobAlert): Notification {
   const { name, nextDue, lastSuccess, runs: [run] } = job;

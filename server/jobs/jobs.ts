@@ -27,7 +27,7 @@ import { INTERNAL_ERROR, Refusal, refuse } from "../runtime/refusal.ts";
 import type { Caller } from "../session/session.ts";
 import type { Sessions } from "../session/sessions.ts";
 import { JobStore, type StoredJob } from "./records.ts";
-import { nextAlert, notificationOf } from "./alerts.ts";
+import { nextAlert, notificationOf, withoutOutput } from "./alerts.ts";
 import {
   CLOCK_SKEW_MS_MAX,
   describeJob,
@@ -64,7 +64,7 @@ export interface JobsOptions {
   readonly timers: Timers;
   readonly limits: { readonly jobsMax: number };
   readonly log: Log;
-  readonly notifier?: Pick<Notifier, "notify"> | undefined;
+  readonly notifier?: Pick<Notifier, "notify" | "includesOutput"> | undefined;
   readonly watchIntervalMs?: number | undefined;
   /** Returns this server's name if the other servers disagree with its clock. */
   readonly serverWithWrongClock?: () => string | undefined;
@@ -319,7 +319,7 @@ export class Jobs implements TableObserver {
     const alert = nextAlert(job, stored.alert);
     if (!alert) return;
     this.records.writeNotes(job.name, { alert });
-    notifier.notify(notificationOf(job, alert));
+    notifier.notify(notificationOf(notifier.includesOutput ? job : withoutOutput(job), alert));
   }
 
   #scheduleWatch(): void {

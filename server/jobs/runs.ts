@@ -16,6 +16,7 @@ import type {
   JobSkipReason,
   JobStart,
 } from "../../client/protocol/messages.ts";
+import { maskCredentials } from "../../client/protocol/secrets.ts";
 import { replaceInvalidCharacters } from "../../client/protocol/text.ts";
 import { assert } from "../runtime/assert.ts";
 import { refuse } from "../runtime/refusal.ts";
@@ -58,8 +59,12 @@ interface Invocation {
 }
 
 /** Finds the period to which a request belongs [P-107]. Throws a `Refusal`. */
-export function readInvocation(request: Omit<Checked<"jobPeriod">, "id" | "op">, wallMs: number): Invocation {
-  const schedule = readSchedule(request, wallMs);
+export function readInvocation(
+  request: Omit<Checked<"jobPeriod">, "id" | "op">,
+  wallMs: number,
+  jobZone?: string,
+): Invocation {
+  const schedule = readSchedule(request, wallMs, jobZone);
   const { now = wallMs, waited = 0 } = request;
   const skewMs = now - wallMs;
   if (Math.abs(skewMs) > CLOCK_SKEW_MS_MAX) {
@@ -97,14 +102,15 @@ export function startRun(
 ): { readonly record: JobRecord; readonly start: JobStart } {
   const old = stored?.record;
   if (old?.holder === holder.id) return { record: old, start: repeatedStart(old) };
-  const invocation = readInvocation(request, wallMs);
+  const invocation = readInvocation(request, wallMs, old?.schedule.tz);
   const { schedule, period, invoked } = invocation;
   const response = { ...period, lastSuccess: old?.lastSuccess };
   if (old && !request.force && stored?.pause?.state !== "paused" && isPostdated(old, wallMs)) {
     const warning = `Job "${old.name}" ${postdatedText(old.expected.due)}`;
     return { record: old, start: { ...response, run: false, skipped: "postdated", warning } };
   }
-  const warning = old && scheduleWarning(old, schedule);
+  const editWarning = old && scheduleWarning(old, schedule);
+  const warning = editWarning ?? zoneWarning(holder.name, request, schedule, wallMs);
   const progress = progressOf(old, request, invocation);
   const base = {
     ...old,
@@ -116,7 +122,7 @@ export function startRun(
   };
   const skipped = request.force ? undefined : skipReason(stored, progress, invocation, request.attempts);
   if (skipped !== undefined) {
-    const isUnchanged = old?.covered === progress.covered && warning === undefined && !isRunning(old);
+    const isUnchanged = old?.covered === progress.covered && editWarning === undefined && !isRunning(old);
     const record = isUnchanged ? old : withProgress(base, progress);
     return { record, start: { ...response, run: false, skipped, warning } };
   }
@@ -166,6 +172,19 @@ function scheduleWarning(old: JobRecord, schedule: JobSchedule): string | undefi
   if (own === known) return undefined;
   return `Job "${old.name}" has the schedule "${own}" here, but "${known}" on ${old.scheduledBy}. ` +
     "Use the same schedule and time zone on every host.";
+}
+
+/** Warns a caller that uses the job's zone, because its cron starts it at other times than the job is due. */
+function zoneWarning(
+  name: string,
+  request: StartRequest,
+  { tz }: JobSchedule,
+  wallMs: number,
+): string | undefined {
+  const own = request.localTz === undefined ? tz : readSchedule(request, wallMs).tz;
+  if (own === tz) return undefined;
+  return `Job "${name}" is scheduled in the time zone ${tz}, but this host is in ${own}. ` +
+    "Set --tz (tz in code) on every host to keep the job's zone or to change it.";
 }
 
 /** Returns a job's progress, in which `startNext` completes the period of the job's creation [P-124]. */
@@ -277,9 +296,9 @@ export function finishRun(
 /** The control sequences with which programs color their output (ECMA-48, section 5.4). */
 const CONTROL_SEQUENCE = new RegExp(`${String.fromCharCode(0x1b)}\\[[0-?]*[ -/]*[@-~]`, "g");
 
-/** Makes a program's output safe to print in a terminal, and keeps its end [P-126]. */
+/** Makes a program's output safe to print in a terminal, masks its credentials, and keeps its end [P-126]. */
 function displayedError(error: string): string {
-  const lines = error.replace(CONTROL_SEQUENCE, "").replace(/\r\n?/g, "\n");
+  const lines = maskCredentials(error.replace(CONTROL_SEQUENCE, "")).replace(/\r\n?/g, "\n");
   const text = replaceInvalidCharacters(lines, (character) => "\n\t".includes(character) ? character : "?");
   const tail = new TextEncoder().encode(text.trim()).slice(-JOB_ERROR_BYTES_MAX);
   // The cut can fall inside a character, whose remains are decoded as replacement characters.

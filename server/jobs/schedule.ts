@@ -32,14 +32,17 @@ export interface Period {
   readonly next: number;
 }
 
-type ScheduleFields = Pick<Checked<"jobPeriod">, "schedule" | "every" | "tz" | "localTz">;
+type ScheduleFields = Pick<Checked<"jobPeriod">, "schedule" | "every" | "tz" | "cronTz" | "localTz">;
 
-/** Validates a schedule, and normalizes its spelling for comparisons. Throws a `Refusal`. */
-export function readSchedule(request: ScheduleFields, wallMs: number): JobSchedule {
+/**
+ * Validates a schedule, and normalizes its spelling for comparisons. `jobZone` is the zone of the existing
+ * job, if any. Throws a `Refusal`.
+ */
+export function readSchedule(request: ScheduleFields, wallMs: number, jobZone?: string): JobSchedule {
   const { schedule = "", every } = request;
-  if (every !== undefined) return { every: checkedPeriod(every), tz: readZone(request, []) };
+  if (every !== undefined) return { every: checkedPeriod(every), tz: readZone(request, [], jobZone) };
   const lines = schedule.split(SCHEDULE_SEPARATOR).map((line) => line.trim().replace(/\s+/g, " "));
-  const tz = readZone(request, lines.flatMap((line) => ZONE_PREFIX.exec(line)?.[1] ?? []));
+  const tz = readZone(request, lines.flatMap((line) => ZONE_PREFIX.exec(line)?.[1] ?? []), jobZone);
   const expressions = [...new Set(lines.map((line) => line.replace(ZONE_PREFIX, "")))].sort();
   const interval = expressions.find((expression) => expression.startsWith("@every"));
   if (interval !== undefined) {
@@ -54,14 +57,23 @@ function refuseSchedule(schedule: string, why: string, options?: ErrorOptions): 
   refuse("BAD_REQUEST", `Invalid schedule "${schedule}": ${why}.`, options);
 }
 
-/** Returns the zone that the caller has named, or else the zone of the caller's host. */
-function readZone({ tz, localTz = "UTC" }: ScheduleFields, prefixZones: readonly string[]): string {
+/**
+ * Returns the zone that the caller has named, or else that of the job, or else that of the caller's host. If
+ * every host used its own, hosts in two zones would each find a period that has not run.
+ */
+function readZone(
+  { tz, cronTz, localTz = "UTC" }: ScheduleFields,
+  prefixZones: readonly string[],
+  jobZone: string | undefined,
+): string {
   const named = tz === undefined ? prefixZones : [tz, ...prefixZones];
   const [zone, other] = new Set(named.map((name) => canonicalZone(name, `time zone "${name}"`)));
   if (other !== undefined) {
     refuse("BAD_REQUEST", `The schedule has two time zones, ${zone} and ${other}. Specify one.`);
   }
-  return zone ?? canonicalZone(localTz, `this host's time zone "${localTz}"`);
+  if (zone !== undefined) return zone;
+  if (cronTz !== undefined) return canonicalZone(cronTz, `CRON_TZ "${cronTz}"`);
+  return jobZone ?? canonicalZone(localTz, `this host's time zone "${localTz}"`);
 }
 
 function canonicalZone(zone: string, subject: string): string {

@@ -32,6 +32,8 @@ export interface NotifierOptions {
   readonly url: string;
   readonly serverName: string;
   readonly log: Log;
+  /** Whether the operator has allowed notifications to quote the output of jobs. */
+  readonly includesOutput?: boolean;
   /** Replaces the global `fetch`, which reveals the URL if tracing is enabled. */
   readonly fetch?: ((url: string, init: RequestInit) => Promise<Response>) | undefined;
   /** The pause before each retry. */
@@ -53,6 +55,10 @@ export class Notifier {
 
   constructor(options: NotifierOptions) {
     this.#options = options;
+  }
+
+  get includesOutput(): boolean {
+    return this.#options.includesOutput ?? false;
   }
 
   /** Queues a notification. Never blocks or throws. */

@@ -32,11 +32,11 @@ class Site implements AsyncDisposable {
     this.webhook = this.#stack.use(startWebhook(respond));
   }
 
-  async start() {
+  async start(...moreFlags: string[]) {
     const clock = { ...SYSTEM_CLOCK, wallMs: () => SYSTEM_CLOCK.wallMs() + this.wallOffsetMs };
     const log = { ...SILENT_LOG, warn: (event: string) => void this.warnings.push(event) };
     const options = { clock, log, jobWatchIntervalMs: 20 };
-    const flags = ["--notify-url", this.webhook.url];
+    const flags = ["--notify-url", this.webhook.url, ...moreFlags];
     if (this.#store === "etcd") {
       return this.#stack.use(await startOnEtcd({ etcd: this.#etcd, flags, ...options }));
     }
@@ -82,7 +82,8 @@ for (const store of ["directory", "etcd"]) {
     await client.once("healthy", YEARLY, succeed);
     for (const _attempt of [1, 2]) await rejects(client.once("job", YEARLY, throwError));
     const [failure] = await site.webhook.received(1);
-    match(failure!.text, /^Job "job" failed on app1, attempt 1: AssertionError: disk full$/);
+    match(failure!.text, /^Job "job" failed on app1, attempt 1\.$/);
+    ok(!JSON.stringify(failure).includes("disk full"));
     await client.close();
     await first[Symbol.asyncDispose]();
     const later = await site.connect(await site.start());
@@ -158,4 +159,23 @@ Deno.test("[H-64] jobs and locks proceed while the webhook hangs", async () => {
   equal((await client.once("job", YEARLY, succeed)).ran, true);
   response.resolve(200);
   equal((await site.webhook.received(2))[1]!.event, "job.recovered");
+});
+
+Deno.test("[P-126] [I-26] --notify-output sends a failure's cause, without the credentials in it", async () => {
+  await using site = new Site("directory");
+  const daemon = await site.start("--notify-output");
+  const rest = new RestPeer(daemon);
+  const { lock, key } = await rest.acquire({ name: "job" });
+  await rest.request(`POST /v1/locks/${lock}/start`, { key, body: { every: DAY } });
+  // The server keeps the last 2,048 bytes, which begin inside the first password.
+  const error = `postgres://app:${"hunter2".repeat(400)}@db\nCannot reach postgres://billing:hunter2@db/app`;
+  await rest.request(`POST /v1/locks/${lock}/finish`, {
+    key,
+    body: { outcome: "failed", exitCode: 1, error },
+  });
+  const [failure] = await site.webhook.received(1);
+  match(failure!.text, /attempt 1: Cannot reach postgres:\/\/billing:\*\*\*@db\/app$/);
+  const [job] = await (await site.connect(daemon)).jobs();
+  equal(job!.runs[0]!.error, "postgres://app:***@db\nCannot reach postgres://billing:***@db/app");
+  ok(!JSON.stringify(failure).includes("hunter2"));
 });

@@ -290,7 +290,7 @@ Deno.test("[P-101] [P-108] jobs have a quota, and permissions apply", async () =
 
 Deno.test("the documented Prometheus key receives the metrics that the job alerts use", async () => {
   const reference = Deno.readTextFileSync(new URL("../../docs/reference/metrics.md", import.meta.url));
-  const [, prometheus = ""] = /access-key new prometheus '(.+)'/.exec(reference) ?? [];
+  const [, prometheus = ""] = /access-key new prometheus '(.+?)'/.exec(reference) ?? [];
   await using daemon = await startDaemon({
     accessKeys: { prometheus, anonymous: "acquire:*" },
     requires: "one server",
@@ -300,4 +300,6 @@ Deno.test("the documented Prometheus key receives the metrics that the job alert
   const headers = { authorization: `Bearer ${testAccessKey("prometheus")}` };
   const response = await fetch(`http://127.0.0.1:${daemon.httpPort}/metrics`, { headers });
   match(await response.text(), /job_status\{name="nightly"/);
+  await using scraper = await connect(daemon.url, { accessKey: testAccessKey("prometheus") });
+  await rejects(scraper.jobs(), { code: "DENIED" }, "it cannot read the jobs' output");
 });

@@ -43,7 +43,11 @@ class JobCall:
             raise TypeError('once() requires either schedule, such as "0 3 * * *", or every, such as "1h".')
         if schedule is not None and not isinstance(schedule, str):
             schedule = ";".join(schedule)
-        self._schedule = to_fields(schedule=schedule, every=every, tz=tz and str(tz), local_tz=local_zone())
+        cron_tz = os.environ.get("CRON_TZ") or None
+        self._schedule = to_fields(
+            schedule=schedule, every=every, tz=tz and str(tz), cron_tz=cron_tz and zone_name(cron_tz),
+            local_tz=zone_name(os.environ.get("TZ", "/etc/localtime")),
+        )
         self._params = to_fields(attempts=attempts, start_next=start_next, force=force)
         self._capture = capture
         self._invoked = self._granted = time.monotonic()
@@ -166,10 +170,9 @@ def _send(lock: BaseLock, op: str, fields: Callable[[], Message]) -> Steps[Messa
     return response
 
 
-def local_zone() -> str:
-    """Returns the time zone in which cron schedules this process. The server rejects one that it cannot read."""
-    process_zone = os.environ.get("TZ", "/etc/localtime")
-    setting = (os.environ.get("CRON_TZ") or process_zone).lstrip(":")
+def zone_name(setting: str) -> str:
+    """Resolves a setting of `TZ`, which can be a zone file's path. The server rejects a zone that it cannot read."""
+    setting = setting.lstrip(":")
     if not setting.startswith("/"):
         return setting or "UTC"
     if match := re.search(r"/zoneinfo[^/]*/(?:posix/)?(.+)", os.path.realpath(setting)):

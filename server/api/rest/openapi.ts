@@ -707,7 +707,8 @@ const PERIOD_DESCRIPTIONS = {
   schedule: "A cron expression such as `0 3 * * *`, or several that are separated by semicolons",
   every: "Instead of `schedule`: a fixed period below 28 days, aligned to the clock",
   tz: "An IANA time zone",
-  localTz: "The zone to use if neither `tz` nor `schedule` names one. Default: UTC.",
+  cronTz: "The zone to use if neither `tz` nor `schedule` names one. Default: the zone that the job has.",
+  localTz: "The zone of a new job for which no other field names one. Default: UTC.",
   now: "The caller's clock in Unix milliseconds, which selects the period. Default: the server's.",
   waited: "Milliseconds since the caller was invoked. Default: 0.",
 };

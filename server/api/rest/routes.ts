@@ -6,7 +6,7 @@
  */
 import { RegExpRouter } from "hono/router/reg-exp-router";
 import type { Fields } from "../../../client/protocol/codec.ts";
-import { denialOfScrape } from "../../auth/permissions.ts";
+import { allowsOnDaemon, denialOfScrape } from "../../auth/permissions.ts";
 import { visibleTo } from "../../auth/redaction.ts";
 import type { SessionId } from "../../lock/commands.ts";
 import { publicExplanation } from "../../lock/paths.ts";
@@ -246,8 +246,8 @@ function callRoutes({ dispatcher, leases, sessions, statistics }: HttpContext): 
 
 /**
  * Routes for health checks and metrics. `/livez` and `/readyz` are unauthenticated, because probes send no
- * credentials and learn no more than a connection attempt would. `/metrics` includes only the jobs that the
- * caller may read.
+ * credentials and learn no more than a connection attempt would. Without the monitor permission, `/metrics`
+ * includes only the jobs that the caller may read.
  */
 function monitoringRoutes({ monitoring, sessions }: HttpContext): Routes {
   return {
@@ -259,7 +259,8 @@ function monitoringRoutes({ monitoring, sessions }: HttpContext): Routes {
       const denial = denialOfScrape(access);
       if (denial) throw new Refusal(denial);
       const headers = { "content-type": EXPOSITION_TYPE, "cache-control": "no-store" };
-      return { status: 200, headers, body: monitoring.metrics(visibleTo(access)) };
+      const isVisible = allowsOnDaemon(access, "monitor") ? () => true : visibleTo(access);
+      return { status: 200, headers, body: monitoring.metrics(isVisible) };
     },
   };
 }

@@ -241,7 +241,7 @@ Deno.test("[P-122] once takes its zone from CRON_TZ, refuses an unreadable one, 
   for (const environment of [{ CRON_TZ: "Mars/Olympus" }, { TZ: "CET-1CEST,M3.5.0,M10.5.0/3" }]) {
     const { code, output, errors } = await job.once(flags, "echo ran", environment);
     deepEqual([code, output], [64, ""]);
-    match(errors, /this host's time zone.*--tz/);
+    match(errors, /CRON_TZ "Mars\/Olympus".*--tz/);
   }
   equal((await job.once(flags, "echo ran", { TZ: "UTC", CRON_TZ: "Europe/London" })).output, "ran\n");
   const { schedule, tz } = (await job.client.jobs())[0]!;

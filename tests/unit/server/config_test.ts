@@ -398,7 +398,7 @@ const REFUSED: readonly Refused[] = [
   [
     "URL with a user",
     { argv: ["--etcd", "http://u@h"] },
-    `Invalid value "http://***@h" for --etcd: ${WRONG_URLS}.`,
+    `Invalid value "http://***@h" for --etcd: ${WRONG_URLS}`,
   ],
   ["empty path", { argv: ["--directory="] }, "Invalid value for --directory: expected a path."],
   ["path with NUL", { argv: ["--libc", "a\0"] }, "Invalid value for --libc: expected a path."],

@@ -75,7 +75,7 @@
   {{- /* "status" lets "kubectl exec" look at locks. Whoever can run that can read the store anyway. */}}
   {{- $clients := merge (dict "admin" "read,acquire,break,admin:*" "status" "read,monitor:*") (.Values.clients | default dict) }}
   {{- if .Values.serviceMonitor.enabled }}
-    {{- $clients = merge $clients (dict "prometheus" "read:*") }}
+    {{- $clients = merge $clients (dict "prometheus" "monitor:*") }}
   {{- end }}
   {{- range $rotation.clients }}
     {{- if and (eq $step "trust") (not (get $clients .)) }}

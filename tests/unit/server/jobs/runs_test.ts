@@ -248,6 +248,28 @@ Deno.test("[P-101] hosts that disagree get a warning, unless only the spelling d
   match(job.start!.warning!, /Berlin.* here, but .*UTC.* on app1/);
 });
 
+Deno.test("[P-122] hosts in two time zones run one crontab line once a day, unless one names its zone", () => {
+  const job = new SimulatedJob({ schedule: "0 3 * * *", tz: undefined });
+  for (let day = 0; day < 3; day++) {
+    ok(job.invoke(NIGHT + day * DAY, { localTz: "Europe/Berlin" }));
+    equal(job.start!.warning, undefined);
+    equal(job.attempt(NIGHT + day * DAY + 6 * HOUR, { localTz: "America/New_York" }), "succeeded");
+    match(job.start!.warning!, /time zone Europe\/Berlin, but this host is in America\/New_York.* --tz/);
+  }
+  job.invoke(NIGHT + 3 * DAY);
+  deepEqual([job.record!.schedule.tz, job.start!.warning], ["Europe/Berlin", undefined]);
+  for (
+    const named of [{ tz: "UTC" }, { cronTz: "Asia/Tokyo" }, {
+      schedule: "TZ=Asia/Dubai 0 3 * * *",
+      cronTz: "UTC",
+    }]
+  ) {
+    job.invoke(NIGHT + 4 * DAY, { localTz: "Europe/Berlin", ...named });
+    match(job.start!.warning!, /here, but/);
+  }
+  equal(job.record!.schedule.tz, "Asia/Dubai");
+});
+
 Deno.test("[P-108] a job is overdue once its next start is too late, even if it still runs", () => {
   for (const outcome of ["succeeded", "running"] as const) {
     const job = nightly();

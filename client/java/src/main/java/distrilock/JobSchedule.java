@@ -28,7 +28,7 @@ public final class JobSchedule {
     return new JobSchedule(Map.of("every", Moment.toMs("period", period)));
   }
 
-  /** Sets an IANA time zone. Default: {@code CRON_TZ}, or else the JVM's zone. */
+  /** Sets an IANA time zone. Default: {@code CRON_TZ}, the job's zone, or else the JVM's. */
   public JobSchedule zone(ZoneId zone) {
     return with("tz", nameOf(zone));
   }
@@ -76,7 +76,8 @@ public final class JobSchedule {
   Map<String, Object> toPeriodFields(Moment invoked) {
     var fields = Json.object("now", (LongSupplier) System::currentTimeMillis);
     fields.put("waited", (LongSupplier) invoked::elapsedMs);
-    fields.put("localTz", Settings.variable("CRON_TZ").orElse(nameOf(ZoneId.systemDefault())));
+    fields.put("cronTz", Settings.variable("CRON_TZ").orElse(null));
+    fields.put("localTz", nameOf(ZoneId.systemDefault()));
     for (String option : new String[] {"schedule", "every", "tz"}) {
       fields.put(option, options.get(option));
     }
