@@ -241,12 +241,15 @@ Deno.test("[P-122] once takes its zone from CRON_TZ, refuses an unreadable one, 
   for (const environment of [{ CRON_TZ: "Mars/Olympus" }, { TZ: "CET-1CEST,M3.5.0,M10.5.0/3" }]) {
     const { code, output, errors } = await job.once(flags, "echo ran", environment);
     deepEqual([code, output], [64, ""]);
-    match(errors, /CRON_TZ "Mars\/Olympus".*--tz/);
+    match(errors, environment.TZ ? /this host's time zone.*--tz/ : /CRON_TZ "Mars\/Olympus".*--tz/);
   }
   equal((await job.once(flags, "echo ran", { TZ: "UTC", CRON_TZ: "Europe/London" })).output, "ran\n");
   const { schedule, tz } = (await job.client.jobs())[0]!;
   deepEqual([schedule, tz], ["0 0 12 ? * MON; 30 17 * * *", "Europe/London"]);
-  await job.once(flags, "true", { TZ: ":/usr/share/zoneinfo/Asia/Tokyo" });
+  const inTokyo = await job.once(flags, "echo ran", { TZ: ":/usr/share/zoneinfo/Asia/Tokyo" });
+  match(inTokyo.errors, /time zone Europe\/London, but this host is in Asia\/Tokyo/);
+  deepEqual([inTokyo.output, (await job.client.jobs())[0]!.tz], ["", "Europe/London"]);
+  await job.once(flags, "true", { CRON_TZ: "Asia/Tokyo" });
   equal((await job.client.jobs())[0]!.tz, "Asia/Tokyo");
 });
 
