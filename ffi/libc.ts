@@ -1,5 +1,6 @@
 /**
- * Bindings to the C library that report failure as a negative errno. Only this file calls `Deno.dlopen`.
+ * Bindings to the C library that report failure as a negative errno. Besides this file, only the
+ * workaround in `client/cli/debugger_signal.ts` calls `Deno.dlopen`.
  *
  * How the calls are declared, and why that is correct:
  *

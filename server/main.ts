@@ -7,6 +7,7 @@
 import { type Command, EXIT_CODES, type OptionSpec, PROGRAM_OPTIONS } from "../client/cli/command.ts";
 import { SERVER_OPTIONS } from "../client/cli/commands.ts";
 import { run } from "../client/cli/main.ts";
+import { disableDebuggerSignal } from "../client/cli/debugger_signal.ts";
 
 const INIT_COMMAND: Command = {
   name: "init",
@@ -213,10 +214,15 @@ if (first === "doctor" && second === "--rival") {
   console.log(JSON.stringify(probeLock(rest)));
 } else if (first === "agents" && second === "--daemon") {
   // Internal mode: hooks and commands start a repository's claims daemon on demand.
+  disableDebuggerSignal();
   const { runDaemon } = await import("../agents/daemon.ts");
   Deno.exit(await runDaemon(rest[0]!));
 } else {
   const isServe = first.startsWith("-") && !Object.values(PROGRAM_OPTIONS).flat().includes(first);
   const args = isServe ? ["serve", ...Deno.args] : [first, ...Deno.args.slice(1)];
-  Deno.exit(await run(args, loadDaemonCommands));
+  const exitCode = run(args, loadDaemonCommands);
+  // By now, a command that forwards signals has added its listeners, and has noted which signals it inherited
+  // as ignored. Any listener before that would make Deno forget those.
+  disableDebuggerSignal();
+  Deno.exit(await exitCode);
 }

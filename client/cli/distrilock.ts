@@ -9,6 +9,9 @@ import { isatty } from "node:tty";
 import { run } from "./main.ts";
 import { process } from "./output.ts";
 
+// Without a listener, SIGUSR1 makes Node open a debugger that any local user can connect to.
+if (process.platform !== "win32") process.on("SIGUSR1", () => {});
+
 const terminals = [0, 1, 2].filter((fd) => isatty(fd));
 const exitCode = await run(process.argv.slice(2));
 // Node restores terminal settings on exit and aborts if the terminal has hung up, so close it first.

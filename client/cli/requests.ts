@@ -117,8 +117,6 @@ export async function watch(args: ParsedArgs): Promise<void> {
   const pattern = new NamePattern(text);
   const form = args.text("output");
   if (form === "json") throw new UsageError("Cannot stream events with --output json. Use --output jsonl.");
-  // Without a SIGUSR1 listener, Node would open a debugger port that any local user can connect to.
-  process.on("SIGUSR1", () => {});
   await withClientOf(readServers(args), { reconnect: true, queryOnly: true }, async (client) => {
     const events = client.watch(pattern.prefix);
     await events.ready;

@@ -6,6 +6,7 @@
  * @module
  */
 import { setTimeout as sleep } from "node:timers/promises";
+import { disableDebuggerSignal } from "../../client/cli/debugger_signal.ts";
 import { readConfig } from "../config/config.ts";
 import { Daemon } from "../daemon.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
@@ -62,6 +63,7 @@ function openLog(path: string): Log {
   return createLog({ level: "info", write, clock: SYSTEM_CLOCK });
 }
 
+disableDebuggerSignal();
 try {
   await run(Deno.args);
   Deno.exit(0);

@@ -5,6 +5,9 @@
  *
  * @module
  */
+import { disableDebuggerSignal } from "../../client/cli/debugger_signal.ts";
+
+disableDebuggerSignal();
 const child = new Deno.Command(Deno.execPath(), {
   args: Deno.args,
   stdin: "null",

@@ -5,6 +5,9 @@
  *
  * @module
  */
+// Without a listener, SIGUSR1 makes Node open a debugger that any local user can connect to.
+if (globalThis.process.platform !== "win32") globalThis.process.on("SIGUSR1", () => {});
+
 const [command, action, tool, extra] = globalThis.process.argv.slice(2);
 const isHook = command === "agents" && action === "hook" && extra === undefined;
 if (isHook && (tool === "claude" || tool === "codex" || tool === "gemini")) {

@@ -224,6 +224,16 @@ for (
   });
 }
 
+Deno.test("the launcher survives SIGUSR1, and opens no debugger", async () => {
+  await using daemon = await launch(`distrilock serve ${FREE_PORTS}`);
+  daemon.child.kill("SIGUSR1");
+  await checkLock(daemon.url);
+  daemon.child.kill("SIGTERM");
+  const log = await within("the daemon exits", daemon.closed);
+  equal(/debugger|inspector/i.test(log), false, log);
+  match(log, /"server.signal"/);
+});
+
 Deno.test("a daemon that an npm script starts in the background outlives the script", async () => {
   await runProgram("mkfifo", ["gate"], { cwd: app });
   await using daemon = await launch("npm run background");
