@@ -28,6 +28,7 @@ import { isatty } from "node:tty";
 import { RUNTIME_CLOCK } from "../typescript/clock.ts";
 import { EXIT_CODES, UsageError } from "./command.ts";
 import { printMessage, process } from "./output.ts";
+import { exitCodeOfSignal, observe, spawnCommand, type Spawned } from "./spawn.ts";
 import { IS_WINDOWS, killTreeOnWindows, spawnOnWindows } from "./windows.ts";
 
 /** A program and its arguments. */
@@ -52,7 +53,7 @@ export const WAIT_NOTICE_MS = 2_000;
 /** A running command. */
 export class Child {
   /** Undefined if `spawn` threw. */
-  #process: ChildProcess | undefined;
+  #process: Spawned | undefined;
   readonly #marker: string;
   readonly #hasOwnSession = !IS_WINDOWS && !hasTerminal();
   readonly #groupProbe = IS_WINDOWS ? undefined : new SignalProbe(false);
@@ -75,7 +76,7 @@ export class Child {
    */
   readonly exited: Promise<number>;
 
-  /** Starts the command with the CLI's standard streams and environment. */
+  /** Starts the command with the CLI's standard streams and environment. Await `prepareSpawn` first. */
   constructor(command: CommandLine, { environment, marker, ignored, stderrPath }: ChildOptions) {
     // Deno has no default search path when PATH is unset. A shell does, like execvp(3).
     const PATH = searchPath();
@@ -97,16 +98,19 @@ export class Child {
       };
       try {
         const env = { ...process.env, ...environment };
-        this.#process = IS_WINDOWS
-          ? spawnOnWindows(command, env)
-          : spawn(program, args, { stdio: "inherit", env: { ...env, PATH }, detached: this.#hasOwnSession });
+        this.#process = IS_WINDOWS ? observe(spawnOnWindows(command, env)) : spawnCommand(program, args, {
+          stdio: "inherit",
+          env: { ...env, PATH },
+          detached: this.#hasOwnSession,
+        });
       } catch (error) {
         // Node emits some spawn errors as events but throws others, such as ENOTDIR and E2BIG.
         if ((error as NodeJS.ErrnoException).syscall === undefined) throw error;
         return fail(error as NodeJS.ErrnoException);
       }
-      this.#process.once("error", fail);
-      this.#process.once("exit", (code, signal) => end(code ?? exitCodeOfSignal(signal!)));
+      void this.#process.ended.then((ending) =>
+        "error" in ending ? fail(ending.error) : end(ending.exitCode)
+      );
     });
   }
 
@@ -283,11 +287,6 @@ function startFault(program: string, { code, message }: NodeJS.ErrnoException): 
   if (/\s/.test(program)) return "command not found. To run a shell command line, use sh -c '…'";
   const exists = program.includes("/") && existsSync(program);
   return exists ? "the interpreter in its #! line was not found" : "command not found";
-}
-
-/** Returns the shell's exit code for termination by a signal: 128 plus the signal number. */
-export function exitCodeOfSignal(signal: NodeJS.Signals): number {
-  return 128 + constants.signals[signal];
 }
 
 /**

@@ -27,7 +27,6 @@ import type { StatusStream } from "../typescript/watch.ts";
 import {
   Child,
   type ChildOptions,
-  exitCodeOfSignal,
   readRawInvocation,
   WAIT_NOTICE_MS,
   watchSignals,
@@ -46,6 +45,7 @@ import {
   withClientOf,
   withCloseTimeout,
 } from "./session.ts";
+import { exitCodeOfSignal, prepareSpawn } from "./spawn.ts";
 import { startWatchdog, Supervisor } from "./supervisor.ts";
 
 /** Default connect timeout of `once`. It is long because nobody is there to retry a scheduled job. */
@@ -72,7 +72,9 @@ export async function lock(args: ParsedArgs): Promise<number> {
           acquireWith(client, plan, { servers, signal: signals.waiting }, (params) => {
             return requestLock(client, plan.names, params, signals.waiting);
           });
-        const runShared = () => {
+        const runShared = async () => {
+          await prepareSpawn();
+          signals.waiting.throwIfAborted();
           // The enclosing command supervises its whole process tree, which includes this child.
           const markerName = markerNameOf(client.session);
           const environment = { ...servers.environment, ...shared, [markerName]: "1" };
@@ -82,7 +84,7 @@ export async function lock(args: ParsedArgs): Promise<number> {
             ignored: signals.ignored,
           });
           signals.forwardTo(child);
-          return child.exited;
+          return await child.exited;
         };
         if (shared && isReentrant) return await runShared();
         // A command in the background can outlive the enclosing lock. It therefore gets a compatible lock of
@@ -261,6 +263,7 @@ export interface CommandEnd {
  */
 export async function runHolding(run: HeldRun): Promise<number | undefined> {
   const { client, lock, plan, command, servers, signals, recorder } = run;
+  await prepareSpawn();
   // A signal may have arrived between the grant and this point.
   signals.waiting.throwIfAborted();
   // Use the full validity period. `lock.remaining()` also shrinks when this process is paused.

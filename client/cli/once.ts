@@ -18,7 +18,7 @@ import {
 } from "../typescript/job.ts";
 import { JOB_ATTEMPTS_MAX } from "../protocol/limits.ts";
 import type { JobStart } from "../protocol/messages.ts";
-import { exitCodeOfSignal, readRawInvocation, withExactBytes } from "./child.ts";
+import { readRawInvocation, withExactBytes } from "./child.ts";
 import { EXIT_CODES, type ParsedArgs } from "./command.ts";
 import { readSchedule } from "./jobs.ts";
 import {
@@ -37,6 +37,7 @@ import { checkNesting } from "./nesting.ts";
 import { durationText } from "../protocol/duration.ts";
 import { age, printMessage } from "./output.ts";
 import { readServers, withClientOf, withCloseTimeout } from "./session.ts";
+import { exitCodeOfSignal } from "./spawn.ts";
 import { StderrCapture } from "./stderr_capture.ts";
 
 /** Runs the job if it is due, and resolves to the exit code. */

@@ -760,3 +760,10 @@ Deno.test("serve --help lists common options first and leaves tuning to --help-a
   }
   deepEqual(brief.output.split("\n").filter((line) => !full.output.includes(line)), []);
 });
+
+Deno.test("a command that dies from a real-time signal exits with 128+n, and releases its lock", async () => {
+  await using daemon = await startDaemonProcess();
+  const { code, errors } = await runCommand(daemon.url, ["lock", "a", "--", "sh", "-c", "kill -35 $$"]);
+  deepEqual([code, errors], [128 + 35, ""]);
+  equal((await runCommand(daemon.url, ["lock", "a", "-n", "--", "true"])).code, 0);
+});

@@ -4,6 +4,7 @@ import { constants } from "node:fs";
 import { fileURLToPath } from "node:url";
 import { connect } from "../../../client/mod.ts";
 import { HeartbeatTree } from "../../support/faults/heartbeat_tree.ts";
+import { startProcess } from "../../support/daemon/command.ts";
 import { type DaemonProcess, startDaemonProcess, temporaryDirectory } from "../../support/daemon/daemon.ts";
 import { hasPython } from "../../support/faults/foreign_locker.ts";
 import { eventually, within } from "../../support/eventually.ts";
@@ -134,6 +135,29 @@ testWithFixture("on Node, a watch opens no debugger after USR1", async ({ daemon
   equal((await run("ls")).code, 0);
   watcher.kill("SIGTERM");
   doesNotMatch(new TextDecoder().decode((await watcher.output()).stderr), /Debugger/);
+});
+
+testWithFixture("on Node, a command that dies from a real-time signal has failed", async (fixture) => {
+  // The fixture's own commands have a wrong clock, which a job refuses.
+  const run = async (...args: string[]) => {
+    const argv = ["node", `${fixture.directory}/package/cli/distrilock.js`, ...args];
+    await using command = startProcess(argv, { environment: { DISTRILOCK_SERVER: fixture.daemon.url } });
+    return [(await command.status).code, command.output];
+  };
+  const dying = ["sh", "-c", "kill -35 $$"];
+  const once = ["once", "job", "--schedule", "@yearly", "--"];
+  deepEqual(await run("lock", "a", "--", ...dying), [128 + 35, ""]);
+  deepEqual(await run(...once, ...dying), [128 + 35, ""]);
+  deepEqual(await run(...once, "echo", "again"), [0, "again\n"]);
+  deepEqual(await run("lock", "a", "--", "./missing"), [127, ""]);
+  deepEqual(await run("lock", "a", "--", `${fixture.directory}/clock.cjs/below-a-file`), [126, ""]);
+});
+
+Deno.test("Node still needs the workaround in client/cli/spawn.ts", { ignore: missing !== undefined }, () => {
+  const program =
+    'child_process.spawn("sh", ["-c", "kill -35 $$"]).on("exit", (code) => console.log(`${code}`))';
+  const { stdout } = new Deno.Command("node", { args: ["-e", program] }).outputSync();
+  equal(new TextDecoder().decode(stdout), "0\n");
 });
 
 const PYTHON = hasPython();
