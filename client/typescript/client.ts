@@ -43,16 +43,10 @@ import {
   restoreLease,
   type RestoreLeaseOptions,
 } from "./lease.ts";
-import {
-  type AcquireOptions,
-  checkedOptions,
-  type Lock,
-  type LockParams,
-  markInUse,
-  rejectGenerators,
-  releaseAfterWork,
-  RESPONSE_MS,
-} from "./lock.ts";
+import type { AcquireOptions, Lock, LockParams } from "./lock.ts";
+import { checkedOptions, rejectGenerators } from "./option_checks.ts";
+import { RESPONSE_MS } from "./response_waits.ts";
+import { markInUse, releaseAfterWork } from "./session_lock.ts";
 import {
   type Body,
   explainingWait,

@@ -10,7 +10,7 @@ import { type Clock, IDLE_CLOCK, keepingAlive, RUNTIME_CLOCK } from "./clock.ts"
 import { ConnectionError, LockError, sentence } from "./errors.ts";
 import { Failover, type FailoverOptions } from "./failover.ts";
 import { builtin, environmentVariable, fileReader, hostName, onExit, programName } from "./host.ts";
-import { checkedOptions } from "./lock.ts";
+import { checkedOptions } from "./option_checks.ts";
 import { type Duration, durationMs } from "../protocol/duration.ts";
 import { LIFE_MS_MAX } from "../protocol/limits.ts";
 import type { Labels } from "../protocol/messages.ts";

@@ -9,14 +9,9 @@ import type { SentRequest } from "./connection.ts";
 import { invalidRequest, LockError, LockLostError, withCallerStack } from "./errors.ts";
 import { withoutMargin } from "./expiry_timer.ts";
 import type { Failover } from "./failover.ts";
-import {
-  type AcquireOptions,
-  checkedOptions,
-  type Lock,
-  type LockParams,
-  type RenewOptions,
-  waitOrCancel,
-} from "./lock.ts";
+import type { AcquireOptions, Lock, LockParams, RenewOptions } from "./lock.ts";
+import { checkedOptions } from "./option_checks.ts";
+import { waitOrCancel } from "./response_waits.ts";
 import { warnOfUnits } from "./host.ts";
 import { type Duration, type InMs, inMs } from "../protocol/duration.ts";
 import type { Guarantee, LeaseResponse, ResponseByOperation, ValueBlock } from "../protocol/messages.ts";

@@ -12,14 +12,9 @@ import type { Clock } from "./clock.ts";
 import { ConnectionError, invalidRequest, LockBusyError, sentence } from "./errors.ts";
 import type { Failover } from "./failover.ts";
 import { type AsyncContext, builtin } from "./host.ts";
-import {
-  type AcquireOptions,
-  assertActive,
-  asShareable,
-  hasHoldOptions,
-  type Lock,
-  type ShareableLock,
-} from "./lock.ts";
+import type { AcquireOptions, Lock } from "./lock.ts";
+import { asShareable } from "./session_lock.ts";
+import { assertActive, hasHoldOptions, type ShareableLock } from "./share.ts";
 import type { InMs } from "../protocol/duration.ts";
 import type { EnclosingLock } from "../protocol/messages.ts";
 import { compatible, covers, type Mode, parseMode } from "../protocol/modes.ts";

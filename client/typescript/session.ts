@@ -24,7 +24,9 @@ import { Connection, type ConnectionListener, isSettledFirst, Requests } from ".
 import { ConnectionError, isDisconnect, LockError, type LossDetails, rejection, sentence } from "./errors.ts";
 import { ExpiryTimer } from "./expiry_timer.ts";
 import { builtin } from "./host.ts";
-import { type Lock, Locks, type LockSession } from "./lock.ts";
+import type { Lock } from "./lock.ts";
+import { Locks } from "./locks.ts";
+import type { LockSession } from "./session_lock.ts";
 import { removePrefix } from "./prefix.ts";
 import { isErrorCode } from "../protocol/codes.ts";
 import { MISSED_BEATS_MAX } from "../protocol/limits.ts";

@@ -1,7 +1,7 @@
 // `--notify-url` on every store.
 import { deepEqual, equal, fail, match, ok, rejects } from "node:assert/strict";
 import { startJob } from "../../client/typescript/job.ts";
-import { sendForLock } from "../../client/typescript/lock.ts";
+import { sendForLock } from "../../client/typescript/session_lock.ts";
 import { type Client, connect } from "../../client/mod.ts";
 import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
 import { SILENT_LOG } from "../../server/runtime/log.ts";

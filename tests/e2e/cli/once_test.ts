@@ -2,7 +2,7 @@
 // meanwhile.
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { resultOfError } from "../../../client/typescript/job.ts";
-import { sendForLock } from "../../../client/typescript/lock.ts";
+import { sendForLock } from "../../../client/typescript/session_lock.ts";
 import { connect, InvalidRequestError } from "../../../client/mod.ts";
 import { SYSTEM_CLOCK } from "../../../server/runtime/clock.ts";
 import { commandArgv, runCommand, startCommand } from "../../support/daemon/command.ts";
