@@ -42,6 +42,11 @@ export async function dependenciesOf(project: string, options: readonly string[]
   return Deno.readTextFileSync(file);
 }
 
+/** Returns the libraries that the client's adapters and its JUnit tests are compiled against. */
+export function adapterClassPath(): Promise<string> {
+  return dependenciesOf(JAVA_CLIENT);
+}
+
 /** Returns a new directory that lasts until this process exits. */
 export function buildDirectory(): string {
   const path = Deno.makeTempDirSync({ prefix: "distrilock-java-" });
@@ -50,10 +55,14 @@ export function buildDirectory(): string {
 }
 
 /** Compiles the sources that match the glob patterns, and returns a class path with them and `classPath`. */
-export async function javac(patterns: readonly string[], classPath?: string): Promise<string> {
+export async function javac(
+  patterns: readonly string[],
+  classPath?: string,
+  flags: readonly string[] = [],
+): Promise<string> {
   const output = buildDirectory();
   const options = [...JVM_FLAGS.map((flag) => `-J${flag}`), "-encoding", "UTF-8", "-proc:none", "-d", output];
-  await run(["javac", ...options, "-cp", classPath ?? output, ...globSync([...patterns])]);
+  await run(["javac", ...options, ...flags, "-cp", classPath ?? output, ...globSync([...patterns])]);
   return classPath ? `${output}:${classPath}` : output;
 }
 

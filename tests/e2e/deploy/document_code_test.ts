@@ -3,10 +3,11 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { runCommand, startProcess } from "../../support/daemon/command.ts";
-import { startDaemon, temporaryDirectory } from "../../support/daemon/daemon.ts";
+import { startDaemon } from "../../support/daemon/daemon.ts";
 import { RestPeer } from "../../support/daemon/rest_peer.ts";
 import { codeBlocks } from "../../support/document_code.ts";
 import { within } from "../../support/eventually.ts";
+import { checkTypes, rooted } from "../../support/snippets.ts";
 import { hasTool, runTool } from "../../support/tools.ts";
 
 const ROOT = new URL("../../../", import.meta.url);
@@ -17,57 +18,19 @@ const DOCUMENTS = [
   ).filter((path) => path.endsWith(".md")),
 ];
 
-/** Globals that snippets may use without declaring them. A snippet's own declaration takes precedence. */
-const SNIPPET_GLOBALS = `
-declare const client: import("${ROOT}mod.ts").Client;
-declare const lock: import("${ROOT}mod.ts").Lock;
-declare const sql: import("postgres").Sql;
-declare const database: import("node:sqlite").DatabaseSync;
-declare const fence: import("${ROOT}examples/fencing/sqlite.ts").SqliteFence;
-declare const redis: import("${ROOT}examples/fencing/redis.ts").ScriptRunner;
-declare const app: { fetch(request: Request): Promise<Response> };
-declare const body: string;
-declare const url: string;
-declare const job: { id: string; attemptsStarted: number };
-declare const db: { query(sql: unknown, values: readonly unknown[]): Promise<void> };
-declare const signingFetch: (request: Request) => Promise<Response>;
-declare function rebill(id: number, options: { token: number; signal?: AbortSignal }): Promise<void>;
-declare function recalculate(total: unknown): Promise<string>;
-declare function finishRunningJobs(): Promise<void>;
-declare function mail(id: number): Promise<void>;
-declare function save(token: number): Promise<void>;
-`;
-
-/** Rewrites a snippet's imports so that they resolve from any directory. */
-function rooted(fragment: string): string {
-  return fragment
-    .replaceAll('from "@distrilock/client"', `from "${ROOT}client/mod.ts"`)
-    .replaceAll('from "./', `from "${ROOT}`)
-    .replaceAll('from "../', `from "${ROOT}`);
-}
-
 function read(document: string): string {
   return Deno.readTextFileSync(new URL(document, ROOT));
 }
 
 Deno.test("TypeScript snippets in the documentation type-check", async () => {
-  using directory = temporaryDirectory();
-  Deno.writeTextFileSync(`${directory.path}/surroundings.d.ts`, SNIPPET_GLOBALS);
   // The frameworks guide imports third-party packages, so tests/clients/typescript/frameworks/ compiles it.
-  const files = DOCUMENTS.filter((document) => document !== "docs/guides/frameworks.md").flatMap((document) =>
-    codeBlocks(read(document), "ts").map(({ line, text }) => {
-      const path = `${directory.path}/${document.replaceAll(/\W/g, "_")}_line_${line}.ts`;
-      const reference = '/// <reference path="./surroundings.d.ts" />';
-      Deno.writeTextFileSync(path, `${reference}\nexport {};\n${rooted(text)}\n`);
-      return path;
-    })
+  const snippets = DOCUMENTS.filter((document) => document !== "docs/guides/frameworks.md").flatMap((
+    document,
+  ) =>
+    codeBlocks(read(document), "ts").map(({ line, text }) => ({ title: `${document} line ${line}`, text }))
   );
-  ok(files.length > 8, `${files.length} fragments`);
-  const { success, stderr } = await new Deno.Command(Deno.execPath(), {
-    args: ["check", "--quiet", "--config", fileURLToPath(new URL("deno.json", ROOT)), ...files],
-    env: { NO_COLOR: "1" },
-  }).output();
-  ok(success, new TextDecoder().decode(stderr));
+  ok(snippets.length > 8, `${snippets.length} fragments`);
+  await checkTypes(snippets);
 });
 
 Deno.test("documented options of distrilock lock appear in its help", async () => {
