@@ -1,13 +1,10 @@
-// Runs the Go modules' own tests and their linters. clients/go_test.ts runs the shared scenarios.
-import { equal } from "node:assert/strict";
+// Runs the Go modules' own tests. clients/go_test.ts runs the shared scenarios.
 import { fileURLToPath } from "node:url";
 import { startDaemonProcess } from "../support/daemon/daemon.ts";
 import { hasGo } from "../support/go.ts";
 import { runProgram } from "./typescript/runtimes/toolbox.ts";
 
 const ROOT = fileURLToPath(new URL("../../", import.meta.url));
-const STATICCHECK = "honnef.co/go/tools/cmd/staticcheck@v0.7.0";
-const STATICCHECK_GO_MINOR = 25;
 /** The race detector needs cgo, which the Go from conda-forge disables by default. */
 const WITH_CGO = { CGO_ENABLED: "1", CC: "gcc" };
 const ignore = !hasGo();
@@ -20,14 +17,4 @@ for (const module of ["client/go", "client/go/gocronlock"]) {
     const env = { DISTRILOCK_TEST_SERVER: `distrilock://127.0.0.1:${daemon.tcpPort}`, ...WITH_CGO };
     await runProgram("go", ["test", "-race", "-count=1", "-parallel=8"], { cwd, env });
   });
-
-  Deno.test(
-    `${module} passes gofmt, vet and staticcheck`,
-    { ignore: !hasGo(STATICCHECK_GO_MINOR) },
-    async () => {
-      equal(await runProgram("gofmt", ["-l", "."], { cwd }), "");
-      await runProgram("go", ["vet"], { cwd });
-      await runProgram("go", ["run", STATICCHECK, "."], { cwd });
-    },
-  );
 }

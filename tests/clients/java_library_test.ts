@@ -4,23 +4,10 @@ import { cpSync } from "node:fs";
 import { basename } from "node:path";
 import { codeBlocks } from "../support/document_code.ts";
 import { hasTool } from "../support/tools.ts";
-import {
-  buildDirectory,
-  dependenciesOf,
-  JAVA,
-  JAVA_CLIENT,
-  javac,
-  JVM_FLAGS,
-  maven,
-  run,
-} from "./drivers/java.ts";
+import { buildDirectory, JAVA, JAVA_CLIENT, javac, JVM_FLAGS, maven, run } from "./drivers/java.ts";
+import { libraries, SPRING, STACKS } from "./java/spring/stacks.ts";
 import { Stage } from "./stage.ts";
 
-const SPRING = `${import.meta.dirname}/java/spring`;
-const STACKS = [
-  { boot: "3.5.16", shedLock: "6.9.2", tests: [`${SPRING}/*.java`] },
-  { boot: "4.2.0", shedLock: "7.2.1", tests: [`${SPRING}/**/*.java`] },
-];
 const GUIDE = Deno.readTextFileSync(new URL("../../docs/guides/java.md", import.meta.url));
 // The release rehearsal runs the first example.
 const [, ...EXAMPLES] = codeBlocks(GUIDE, "java").map(({ text }) => text);
@@ -47,10 +34,6 @@ function project(): Promise<string> {
 }
 
 const jar = async () => `${await project()}/target/*`;
-
-function libraries({ boot, shedLock }: { boot: string; shedLock: string }): Promise<string> {
-  return dependenciesOf(SPRING, [`-Dboot.version=${boot}`, `-Dshedlock.version=${shedLock}`]);
-}
 
 test("passes its JUnit tests", async (_stage, server) => {
   const output = await maven(await project(), ["-DforkCount=0", "surefire:test"], [

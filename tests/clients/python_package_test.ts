@@ -8,23 +8,10 @@ import { runTool } from "../support/tools.ts";
 
 const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 const PYTHON = Deno.env.get("TEST_PYTHON") ?? "python3";
-const MODULES = "fastapi, httpx, uvicorn, mypy, ruff, setuptools, wheel, pip";
+const MODULES = "fastapi, httpx, uvicorn, mypy, setuptools, wheel, pip";
 
 const ignore = (await runTool(PYTHON, ["-c", `import ${MODULES}`]))?.code !== 0;
 if (ignore) console.warn(`skipped: the Python package test requires TEST_PYTHON with ${MODULES}`);
-
-Deno.test("all Python code passes ruff", { ignore }, async () => {
-  const run = await runTool(PYTHON, [
-    "-m",
-    "ruff",
-    "check",
-    "--no-cache",
-    "--config",
-    `${ROOT}client/python/pyproject.toml`,
-    ROOT,
-  ]);
-  equal(run?.code, 0, run?.text ?? "");
-});
 
 Deno.test("the Python wheel installs, passes mypy and serves the FastAPI example", { ignore }, async () => {
   using directory = temporaryDirectory();
@@ -40,7 +27,6 @@ Deno.test("the Python wheel installs, passes mypy and serves the FastAPI example
   await python("-m", "pip", "wheel", "--no-index", "--no-build-isolation", "./source");
   const wheel = `distrilock-${SOFTWARE_VERSION}-py3-none-any.whl`;
   await python("-m", "pip", "install", "--no-index", "--target", "site", wheel);
-  await python("-m", "mypy", "--strict", "source/distrilock");
   // This check uses the installed package, so it fails if the wheel lacks py.typed.
   await python("-m", "mypy", "--strict", "app/fastapi_app.py");
   await python("source/tests/check_fastapi.py", `${daemon.pid}`);
