@@ -228,9 +228,19 @@ function isObject(value: unknown): boolean {
   return typeof value === "object" && value !== null && !Array.isArray(value);
 }
 
+/** The error of `JSON.parse` quotes the text, and agents' settings often contain tokens. */
+function parseJson(text: string): AgentSettings {
+  try {
+    return JSON.parse(text);
+  } catch (error) {
+    const [position = ""] = /\(line \d+ column \d+\)$/.exec((error as SyntaxError).message) ?? [];
+    throw new SyntaxError(`invalid JSON ${position}`.trim());
+  }
+}
+
 /** Applies `change` to a JSON object. Keeps the indentation, and the whole text if nothing changes. */
 function editJson(text: string, change: (settings: AgentSettings) => void): string {
-  const settings = JSON.parse(text.trim() || "{}");
+  const settings = parseJson(text.trim() || "{}");
   if (!isObject(settings)) throw new SyntaxError("expected a JSON object");
   const before = structuredClone(settings);
   change(settings);

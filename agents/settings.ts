@@ -3,9 +3,8 @@
  *
  * @module
  */
-import { resolve } from "node:path";
 import { type OptionSpec, ParsedArgs, UsageError } from "../client/cli/command.ts";
-import { readServers, type Servers } from "../client/cli/session.ts";
+import { readServers, resolveSetting, type Servers } from "../client/cli/session.ts";
 import { lockNameFault } from "../client/protocol/names.ts";
 import { git } from "./git.ts";
 import { readOptional, stateFile } from "./repository.ts";
@@ -44,7 +43,7 @@ export interface Settings {
 export function settingsOf(args: ParsedArgs): Record<string, string> {
   return Object.fromEntries(
     SETTINGS_OPTIONS.flatMap(({ name, isPath }) =>
-      args.texts(name).map((text) => [name, isPath ? resolve(text) : text])
+      args.texts(name).map((text) => [name, isPath ? resolveSetting(`--${name}`, text) : text])
     ),
   );
 }

@@ -12,6 +12,7 @@ import { LockError, LockLostError } from "../typescript/errors.ts";
 import type { Lease } from "../typescript/lease.ts";
 import { isKeyText, KEY_FORMAT } from "../protocol/codec.ts";
 import { LIFE_MS_MAX } from "../protocol/limits.ts";
+import { shownPath } from "../protocol/secrets.ts";
 import { EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
 import { acquireWith, withSignals } from "./lock.ts";
 import { readLockPlan } from "./lock_options.ts";
@@ -270,7 +271,7 @@ function readReference(args: ParsedArgs): LeaseReference | undefined {
 
 function noKeyText(args: ParsedArgs): string {
   const path = args.text("key-file") ?? "";
-  return existsSync(path) ? `there is no key in ${path}` : `there is no file ${path}`;
+  return existsSync(path) ? `there is no key in ${path}` : `there is no file ${shownPath(path)}`;
 }
 
 /**
@@ -303,6 +304,7 @@ function referenceOf(
 }
 
 function keyFileError(verb: string, path: string, error: unknown): UsageError {
-  const { code, message } = error as NodeJS.ErrnoException;
-  return new UsageError(`Cannot ${verb} --key-file ${path}: ${code ?? message}.`, { cause: error });
+  // The error's message would quote the path, which may be the key itself.
+  const { code, name } = error as NodeJS.ErrnoException;
+  return new UsageError(`Cannot ${verb} --key-file ${shownPath(path)}: ${code ?? name}.`);
 }

@@ -12,10 +12,13 @@ import type { ConnectedClient } from "../typescript/client.ts";
 import { type ClientConfig, defaultConfigPaths, parseClientConfig } from "../typescript/client_config.ts";
 import { type ConnectOptions, connectWith } from "../typescript/connect.ts";
 import { LockError } from "../typescript/errors.ts";
+import { formatAddress } from "../typescript/failover.ts";
 import { ACCESS_KEY_BYTES_MAX } from "../protocol/limits.ts";
+import { isPlainPath, NOT_SHOWN } from "../protocol/secrets.ts";
 import { textFault } from "../protocol/text.ts";
 import { type ParsedArgs, UsageError } from "./command.ts";
 import { printMessage, process } from "./output.ts";
+import { StoreSurvey } from "./store_survey.ts";
 
 /** Connection defaults for one-off queries, which fail fast because a user is waiting. */
 export const QUERY_DEFAULTS = { reconnect: false, connectTimeout: 2_000, queryOnly: true } as const;
@@ -68,7 +71,10 @@ export async function withClientOf<T>(
   }
 }
 
-/** Connects and identifies this process by user name, host and pid. */
+/**
+ * Connects and identifies this process by user name, host and pid. Unless the command is `queryOnly`, rejects
+ * with `STORE_MISMATCH` if two of the servers have different stores.
+ */
 export async function connectTo(
   { addresses, accessKey, ca, connectTimeoutMs }: Servers,
   { queryOnly, isQuiet, ...options }: ClientOptions,
@@ -77,16 +83,25 @@ export async function connectTo(
   // The user name shows waiters whom to contact about a lock.
   const name = process.env.USER || process.env.LOGNAME || lookUpUser(() => userInfo().username) ||
     "distrilock";
-  const connecting = connectWith(addresses, {
+  const profile = {
     name: textFault(name) === undefined ? name : "distrilock",
     host: textFault(host) === undefined ? host : undefined,
     pid: process.pid,
+  };
+  const connecting = connectWith(addresses, {
+    ...profile,
     accessKey,
     ca,
     ...options,
     connectTimeout: connectTimeoutMs ?? options.connectTimeout ?? LOCK_CONNECT_TIMEOUT_MS,
   }, { queryOnly: queryOnly || undefined, omitsAdvice: true });
-  return await (options.reconnect ? reportIfSlow(connecting, { addresses, isQuiet }) : connecting);
+  const isSurveyed = addresses.length > 1 && !queryOnly;
+  using survey = new StoreSurvey(isSurveyed ? addresses : [], { client: profile, accessKey, ca });
+  const client = await (options.reconnect ? reportIfSlow(connecting, { addresses, isQuiet }) : connecting);
+  const mismatch = await survey.mismatch();
+  if (mismatch === undefined) return client;
+  await withCloseTimeout(client.close());
+  throw mismatch;
 }
 
 /** Awaits a connection attempt and prints a notice if it is slow. `isQuiet` limits that to terminals. */
@@ -95,7 +110,7 @@ function reportIfSlow<T>(
   { addresses, isQuiet }: Pick<Servers, "addresses"> & { readonly isQuiet?: boolean | undefined },
 ): Promise<T> {
   if (isQuiet && !isatty(2)) return connecting;
-  const where = addresses.map(({ href }) => href).join(" or ");
+  const where = addresses.map(formatAddress).join(" or ");
   const report = () => printMessage(`No response yet from ${where}. Still trying.`);
   const timer = setTimeout(report, isatty(2) ? SLOW_NOTICE_MS : UNATTENDED_SLOW_NOTICE_MS);
   return connecting.finally(() => clearTimeout(timer));
@@ -163,7 +178,8 @@ export function readServers(args: ParsedArgs): Servers {
   };
   const path = (option: string, variable: Variable) => {
     const path = setting(option, variable);
-    return path === undefined ? undefined : resolve(path);
+    const source = args.text(option) === undefined ? variable : `--${option}`;
+    return path === undefined ? undefined : resolveSetting(source, path);
   };
   const server = setting("server", "DISTRILOCK_SERVER");
   const accessKeyFile = path("access-key-file", "DISTRILOCK_ACCESS_KEY_FILE");
@@ -187,6 +203,18 @@ export function readServers(args: ParsedArgs): Servers {
       DISTRILOCK_CA_FILE: caFile,
     },
   };
+}
+
+/**
+ * Resolves the path in an option or a variable. Messages may show the result.
+ *
+ * @throws {UsageError} if the value names no file, and may be the secret itself.
+ */
+export function resolveSetting(source: string, value: string): string {
+  if (isPlainPath(value) || exists(value)) return resolve(value);
+  throw new UsageError(
+    `Invalid ${source} ${NOT_SHOWN}: no such file. Pass the file's path, not its content.`,
+  );
 }
 
 function readAddresses(text: string): readonly URL[] {

@@ -32,6 +32,7 @@ type Client struct {
 	wg     sync.WaitGroup // the goroutines of all sessions
 
 	lastServer atomic.Pointer[server] // the last server that accepted a hello, if any
+	stores     knownStores
 
 	mu sync.Mutex // taken before session.mu
 	// sessions has the session for new requests, by grace period, since elections need their own.
@@ -53,6 +54,7 @@ func New(config Config) (*Client, error) {
 		dns:      newResolver(ctx),
 		ctx:      ctx,
 		cancel:   cancel,
+		stores:   knownStores{sightings: make(map[server]sighting)},
 		sessions: make(map[time.Duration]*session),
 	}, nil
 }

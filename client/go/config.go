@@ -5,6 +5,8 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
+	"errors"
+	"io/fs"
 	"log/slog"
 	"net"
 	"net/url"
@@ -108,13 +110,13 @@ func (c Config) resolve() (*settings, error) {
 
 	s.accessKey = func() string { return strings.TrimSpace(cmp.Or(c.AccessKey, file().AccessKey)) }
 	if path := os.Getenv("DISTRILOCK_ACCESS_KEY_FILE"); path != "" && c.AccessKey == "" {
-		if s.accessKey, err = reloading(path, parseAccessKey); err != nil {
+		if s.accessKey, err = reloading("DISTRILOCK_ACCESS_KEY_FILE", path, parseAccessKey); err != nil {
 			return nil, err
 		}
 	}
 	s.rootCAs = func() *x509.CertPool { return cmp.Or(s.tls.RootCAs, file().rootCAs) }
 	if path := os.Getenv("DISTRILOCK_CA_FILE"); path != "" && s.tls.RootCAs == nil {
-		if s.rootCAs, err = reloading(path, parseCAs); err != nil {
+		if s.rootCAs, err = reloading("DISTRILOCK_CA_FILE", path, parseCAs); err != nil {
 			return nil, err
 		}
 	}
@@ -141,7 +143,8 @@ func (s server) address() string { return net.JoinHostPort(s.host, s.port) }
 
 func parseServer(address string) (server, error) {
 	invalid := newError(codeBadRequest,
-		"invalid server address %q: expected host[:port], distrilock://host[:port] or distrilocks://host[:port]", address)
+		"invalid server address %s: expected host[:port], distrilock://host[:port] or distrilocks://host[:port]",
+		shownAddress(address))
 	address = strings.TrimSpace(address)
 	if !strings.Contains(address, "://") {
 		address = "distrilock://" + address
@@ -151,6 +154,9 @@ func parseServer(address string) (server, error) {
 		return server{}, invalid
 	}
 	if u.Hostname() == "" || u.User != nil || u.Path != "" || u.RawQuery != "" || u.Fragment != "" {
+		return server{}, invalid
+	}
+	if generatedKey.MatchString(u.Hostname()) {
 		return server{}, invalid
 	}
 	// Without brackets, the end of an IPv6 address would be read as a port.
@@ -181,7 +187,7 @@ func loadConfigFile(hasServers bool) (func() configFile, error) {
 	if path == "" {
 		return func() configFile { return configFile{Servers: []string{defaultServer}} }, nil
 	}
-	return reloading(path, parseConfigFile)
+	return reloading("the client config", path, parseConfigFile)
 }
 
 func findConfigFile() string {
@@ -227,10 +233,14 @@ func parseCAs(path string, data []byte) (*x509.CertPool, error) {
 }
 
 // reloading reads a file, and returns a function that reads it again. That function falls back to the last
-// good content: a reconnect must not fail, and lose its locks, because the file is being replaced.
-func reloading[T any](path string, parse func(path string, data []byte) (T, error)) (func() T, error) {
+// good content: a reconnect must not fail, and lose its locks, because the file is being replaced. Errors call
+// the file what if its path may be the secret itself.
+func reloading[T any](what, path string, parse func(path string, data []byte) (T, error)) (func() T, error) {
 	load := func() (value T, err error) {
 		data, err := os.ReadFile(path)
+		if failure := (*fs.PathError)(nil); errors.As(err, &failure) && !isPlainPath(path) {
+			failure.Path = what + " " + notShown
+		}
 		if err != nil {
 			return value, newError(codeBadRequest, "cannot read the client's settings: %w", err)
 		}

@@ -11,7 +11,8 @@ var (
 	// ErrBusy means that someone else has the lock, and the call did not wait, or reached the end of its
 	// [WithWait] or its context's deadline.
 	ErrBusy = errors.New("distrilock: lock is busy")
-	// ErrUnavailable means that no server is reachable, or that its store has failed.
+	// ErrUnavailable means that no server is reachable, that its store has failed, or that the servers do not
+	// share a store.
 	ErrUnavailable = errors.New("distrilock: service is unavailable")
 	// ErrLost means that a lock or lease ended before it was released. Someone else may hold it now.
 	ErrLost = errors.New("distrilock: lock was lost")
@@ -43,6 +44,7 @@ const (
 	codeSessionGone      = "SESSION_GONE"
 	codeStaleToken       = "STALE_TOKEN"
 	codeStaleVersion     = "STALE_VERSION"
+	codeStoreMismatch    = "STORE_MISMATCH"
 	codeStoreUnavailable = "STORE_UNAVAILABLE"
 	codeTimeout          = "TIMEOUT"
 	codeUnauthenticated  = "UNAUTHENTICATED"
@@ -89,7 +91,7 @@ func (e *Error) Is(target error) bool {
 	switch e.Code {
 	case codeBusy, codeTimeout:
 		return target == ErrBusy
-	case codeUnreachable, codeSessionGone, codeStoreUnavailable, codeDraining:
+	case codeUnreachable, codeSessionGone, codeStoreUnavailable, codeStoreMismatch, codeDraining:
 		return target == ErrUnavailable
 	case codeNotHeld, codeStaleToken:
 		return target == ErrLost

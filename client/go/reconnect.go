@@ -228,7 +228,15 @@ func (s *session) dial(t *target, hello helloRequest) (*conn, error) {
 	if err == errNoResponse {
 		t.timeout = 2 * timeout
 	}
-	return cn, err
+	if err != nil {
+		return nil, err
+	}
+	// A resume cannot change stores, so the session continues whatever other addresses have.
+	if err := s.client.stores.meet(t.server, cn.hello.StoreID); err != nil && hello.Resume == nil {
+		cn.close()
+		return nil, err
+	}
+	return cn, nil
 }
 
 func (s *session) recordFailure(targets []*target, failed *target, err error) {
@@ -268,7 +276,9 @@ func connectError(targets []*target) error {
 			e.cause = errors.Join(e.cause, t.err)
 		case codeUnreachable, codeTimeout:
 		default:
-			e.Code = code
+			if e.Code != codeStoreMismatch {
+				e.Code = code
+			}
 		}
 	}
 	e.Message = "cannot connect to " + strings.Join(failures, "; ")

@@ -188,6 +188,7 @@ type helloResponse struct {
 	Grace            millis    `json:"grace"`
 	ValidFor         *millis   `json:"validFor"`
 	StoreUnavailable bool      `json:"storeUnavailable"`
+	StoreID          string    `json:"storeId"`
 	Locks            []message `json:"locks"`
 	Waiting          []int64   `json:"waiting"`
 	Lost             []message `json:"lost"`

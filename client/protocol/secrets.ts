@@ -2,13 +2,16 @@
  * Keeps secrets out of messages. Users put a key where its file's path belongs, or a password into an
  * address, and the resulting error ends up in logs that many people can read.
  *
- * The Python, Go and Java clients have the same rule for paths. `tests/conformance/vectors/paths.json` holds
- * the examples on which all of them must agree.
+ * The Python, Go and Java clients have the same rules for paths and addresses.
+ * `tests/conformance/vectors/paths.json` holds the examples on which all of them must agree.
  *
  * @module
  */
 
 const MASK = "***";
+
+/** Stands in a message for a value that is not plainly a path or an address. */
+export const NOT_SHOWN = "(not shown, because it may be a secret)";
 
 /** Excludes what PEM, JSON, URLs and padded base64 need: line breaks, quotes, `:`, `+` and `=`. */
 const PATH_CHARACTERS = /^(?:[A-Za-z]:[\\/])?[\p{L}\p{N}_ .\\/~@-]{1,1024}$/u;
@@ -35,6 +38,19 @@ const BASE64 = /^(?=.*[^/][A-Z])[A-Za-z0-9/]+$/;
 export function isPlainPath(value: string): boolean {
   if (!PATH_CHARACTERS.test(value) || !PATH_SHAPE.test(value)) return false;
   return !RANDOM_PART.test(value) && !BASE64.test(value);
+}
+
+/** Returns the value of a setting that should be a path, as a message may show it. */
+export function shownPath(value: string): string {
+  return isPlainPath(value) ? value : NOT_SHOWN;
+}
+
+/** A scheme, a host and numbers, but no credentials, path or query. */
+const PLAIN_ADDRESS = /^(?:[a-z]+:\/\/)?[\w.[-]*(?::[\d\]]{0,6})*\/?$/i;
+
+/** Returns an invalid server address, as a message may show it. */
+export function shownAddress(value: string): string {
+  return PLAIN_ADDRESS.test(value) && !RANDOM_PART.test(value) ? `"${value}"` : NOT_SHOWN;
 }
 
 /** The rest of a word from its first `://`. It can hold several URLs, in a list or in a query. */

@@ -12,6 +12,7 @@
  *
  * @module
  */
+import { shownAddress } from "../protocol/secrets.ts";
 import { type OpenTransport, unsupported } from "./transport/transport.ts";
 import { type WebSocketConstructor, webSocketOpener } from "./transport/websocket.ts";
 
@@ -22,6 +23,9 @@ const TCP_PORT_DEFAULT = 13_123;
 export const SERVER_DEFAULT = "distrilock://127.0.0.1:13123";
 
 const WEBSOCKET_PATH_DEFAULT = "/v1/ws";
+
+/** A generated access key is also a valid host name, which would go to DNS and into every error. */
+const ACCESS_KEY = /^dlk_[\w-]{43}$/;
 
 /** Returns a transport opener for an address. Aborting `signal` rejects the attempt with `signal.reason`. */
 export type Dial = (address: URL, signal: AbortSignal) => Promise<OpenTransport>;
@@ -84,6 +88,7 @@ export function parseAddress(url: string | URL): URL {
     throw badAddress(url, "the scheme must be distrilock, distrilocks, ws or wss");
   }
   if (address.hostname === "") throw badAddress(url, "the host is missing");
+  if (ACCESS_KEY.test(address.hostname)) throw badAddress(url, "the host is an access key");
   if (address.username !== "" || address.password !== "") {
     throw badAddress(url, "credentials are not allowed");
   }
@@ -101,6 +106,8 @@ export function parseAddress(url: string | URL): URL {
 
 function badAddress(url: string | URL, why: string): TypeError {
   return new TypeError(
-    `Invalid server address "${url}": ${why}. Use a form such as host, host:${TCP_PORT_DEFAULT} or distrilocks://host.`,
+    `Invalid server address ${
+      shownAddress(String(url))
+    }: ${why}. Use a form such as host, host:${TCP_PORT_DEFAULT} or distrilocks://host.`,
   );
 }

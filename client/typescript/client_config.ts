@@ -4,7 +4,7 @@
  *
  * @module
  */
-import { builtin, environmentVariable, isPermitted } from "./host.ts";
+import { builtin, environmentVariable, isPermitted, readFailure } from "./host.ts";
 
 export interface ClientConfig {
   /** Non-empty, in failover order. */
@@ -60,13 +60,17 @@ export function loadClientConfig(hasServers: boolean) {
   if (!fs) throw new TypeError("DISTRILOCK_CLIENT_CONFIG requires Node 20.16 or later.");
   let config: ClientConfig | undefined;
   const read = (): ClientConfig => {
+    let text: string | undefined;
     try {
-      return config = parseClientConfig(fs.readFileSync(path, "utf8"), path);
-    } catch (cause) {
+      text = fs.readFileSync(path, "utf8");
+      return config = parseClientConfig(text, path);
+    } catch (error) {
       // A reconnect must not fail, and lose its locks, because the file is being replaced.
       if (config) return config;
-      if (cause instanceof TypeError) throw cause;
-      throw new TypeError(`Cannot read the client config ${path}: ${(cause as Error).message}.`, { cause });
+      if (text !== undefined) throw error;
+      const cause = readFailure(path, error);
+      const what = cause === error ? `the client config ${path}` : "DISTRILOCK_CLIENT_CONFIG";
+      throw new TypeError(`Cannot read ${what}: ${cause.message}.`, { cause });
     }
   };
   const { servers, ca } = read();

@@ -139,8 +139,9 @@ export class LockLostError extends LockError {
 
 /**
  * The server or its store is unavailable, so the lock may well be free. `code` is `UNREACHABLE` (no server
- * responds), `SESSION_GONE` (the session ended), `STORE_UNAVAILABLE`, `DRAINING`, or the code with which the
- * server rejected the connection, such as `UNSUPPORTED`.
+ * responds), `SESSION_GONE` (the session ended), `STORE_UNAVAILABLE`, `DRAINING`, `STORE_MISMATCH` (the
+ * servers do not share a store), or the code with which the server rejected the connection, such as
+ * `UNSUPPORTED`.
  */
 export class ConnectionError extends LockError {
   override readonly name: string = "ConnectionError";

@@ -28,6 +28,7 @@ import {
   sentence,
 } from "./errors.ts";
 import { STOP_MS_MAX } from "./expiry_timer.ts";
+import { KnownStores } from "./known_stores.ts";
 import type { Lock } from "./lock.ts";
 import { type ErrorCode, isErrorCode } from "../protocol/codes.ts";
 import type { HelloResponse, Operation, ResponseByOperation } from "../protocol/messages.ts";
@@ -160,6 +161,8 @@ export class Failover implements SessionEvents {
   /** See {@link fork}. */
   readonly #forks = new Set<Failover>();
   readonly #parent: Failover | undefined;
+  /** Shared with forks. */
+  readonly #stores: KnownStores;
   readonly #closing = new AbortController();
   /** Aborted when the application calls `close`. */
   readonly #quitting = new AbortController();
@@ -184,6 +187,7 @@ export class Failover implements SessionEvents {
   constructor(options: FailoverOptions, parent?: Failover) {
     this.#options = options;
     this.#parent = parent;
+    this.#stores = parent ? parent.#stores : new KnownStores();
     this.clock = options.clock;
   }
 
@@ -539,10 +543,12 @@ export class Failover implements SessionEvents {
     const { helloFields, prefix, clock } = this.#options;
     const options = { ...helloFields, prefix, clock, events: this };
     const session = await Session.open(openTransport, options, signal);
-    if (signal.aborted || (needsStore && session.hello.storeUnavailable)) {
+    const mismatch = this.#stores.meet(formatAddress(address), session.hello.storeId);
+    if (signal.aborted || mismatch || (needsStore && session.hello.storeUnavailable)) {
       this.#run(session.close(FOUND));
       signal.throwIfAborted();
-      throw new ConnectionError("the server's store is unavailable", { code: "STORE_UNAVAILABLE" });
+      throw mismatch ??
+        new ConnectionError("the server's store is unavailable", { code: "STORE_UNAVAILABLE" });
     }
     assert(this.#isSearching(search), "the search is current");
     search.abort(FOUND);
@@ -595,6 +601,8 @@ export class Failover implements SessionEvents {
             async (open, signal) => {
               await resumeAt(session, address, open, signal);
               search.abort(FOUND);
+              // A resume cannot change stores, so the session continues whatever other addresses have.
+              this.#stores.meet(formatAddress(address), session.hello.storeId);
               if (this.#isCurrent(entry)) this.#failure = undefined;
               entry.address = address;
               entry.sinceMs = this.clock.now();
@@ -894,10 +902,11 @@ function connectError(address: URL, error: unknown): ConnectionError {
   });
 }
 
-/** Combines per-server errors. The code and cause come from the first server that responded. */
+/** Combines per-server errors. The code and cause are those of a store mismatch, or of the first response. */
 function combineFailures(failures: Failures): ConnectionError {
   const all = [...failures.values()];
-  const primary = all.find(({ code }) => code !== "UNREACHABLE") ?? all[0];
+  const primary = all.find(({ code }) => code === "STORE_MISMATCH") ??
+    all.find(({ code }) => code !== "UNREACHABLE") ?? all[0];
   const advice = primary?.code === "UNREACHABLE" ? proxyAdvice([...failures.keys()]) : "";
   return new ConnectionError(all.map(({ message }) => message).join(" ") + advice, primary);
 }

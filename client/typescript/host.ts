@@ -7,6 +7,7 @@
  * @module
  */
 import { unitWarning } from "../protocol/duration.ts";
+import { isPlainPath, NOT_SHOWN } from "../protocol/secrets.ts";
 import { textFault } from "../protocol/text.ts";
 import { unsupported } from "./transport/transport.ts";
 
@@ -65,10 +66,18 @@ export function fileReader(variable: string): (() => string) | undefined {
     if (!fs) throw unsupported(`${variable} requires Node 20.16 or later`);
     try {
       return fs.readFileSync(path, "utf8");
-    } catch (cause) {
-      throw unsupported(`cannot read ${variable}: ${(cause as Error).message}`, cause);
+    } catch (error) {
+      const cause = readFailure(path, error);
+      throw unsupported(`cannot read ${variable}: ${cause.message}`, cause);
     }
   };
+}
+
+/** Returns the error of reading `path`, or a substitute if that error could quote a secret. */
+export function readFailure(path: string, error: unknown): Error {
+  if (isPlainPath(path)) return error as Error;
+  const { code, name } = error as Error & { readonly code?: string };
+  return new Error(`${code ?? name}: expected the path of a file, got another value ${NOT_SHOWN}`);
 }
 
 export function hostName(): string | undefined {

@@ -28,8 +28,8 @@ async function runPython(): Promise<void> {
   using files = temporaryDirectory();
   await using first = await startDaemonProcess();
   await using second = await startDaemonProcess();
-  await using third = await startDaemonProcess();
-  await using fourth = await startDaemonProcess();
+  await using third = await startDaemonProcess({ directory: second.directory });
+  await using fourth = await startDaemonProcess({ directory: second.directory });
   await using besidesFirst = await startDaemonProcess({ directory: first.directory });
   const tls = makeCertificates(files.path, "server");
   const flags = ["--tls-cert", tls.cert, "--tls-key", tls.key];

@@ -31,6 +31,9 @@ export const SMOKE_AREAS = [
   "python",
   "go",
   "java",
+  "stores",
+  "secrets",
+  "examples",
 ] as const;
 
 /** Returns the areas that have no passing smoke test in a JUnit report of `deno test`. */

@@ -32,6 +32,7 @@ from ._options import Duration, Names, check_options, to_fields, to_names, to_se
 from ._process import Process, begin_child
 from ._resolver import lookups
 from ._session import QUEUE_POSITION_LOST, Session, TrackedLock
+from ._stores import KnownStores
 from ._waiting import Steps, begin_exit, exit_daemon_thread, io_threads, run, sleep
 
 GRACE_SECONDS = 30.0  # outlasts 20 s of server outage or pause; a dead holder blocks others for this long
@@ -70,13 +71,14 @@ class BaseClient(Generic[LockT]):
         if servers is None:
             servers = list(config().get("servers", [f"distrilock://127.0.0.1:{PORT}"]))
         if access_key is None and (key_file := os.environ.get("DISTRILOCK_ACCESS_KEY_FILE")):
-            access_key = rereading(read_text, key_file)
+            access_key = rereading(read_text, key_file, "DISTRILOCK_ACCESS_KEY_FILE")
         elif access_key is None and "accessKey" in config():
             access_key = lambda: config().get("accessKey")
         servers = servers.split(",") if isinstance(servers, str) else servers
         self._servers = [parse_address(server) for server in servers]
         if not self._servers:
             raise invalid("Invalid servers=[]: expected at least one address.")
+        self._stores = KnownStores()
         self._name = display_name(program_name()) if name is None else name
         self._host = display_name(socket.gethostname()) if host is None else host
         self._grace = GRACE_SECONDS if grace is None else to_seconds("grace", grace)
@@ -88,7 +90,7 @@ class BaseClient(Generic[LockT]):
         self._access_key = access_key
         self._tls: Callable[[], ssl.SSLContext] = ssl.create_default_context
         if ca_file := ca_file or os.environ.get("DISTRILOCK_CA_FILE"):
-            self._tls = rereading(tls_context, ca_file)
+            self._tls = rereading(tls_context, ca_file, "the CA file")
         elif "ca" in config():
             self._tls = lambda: tls_context(pem=config().get("ca"))
         self._connect_timeout = to_seconds("connect_timeout", connect_timeout)
@@ -395,7 +397,8 @@ class BaseClient(Generic[LockT]):
                 raise last
         text = "; ".join(f"{server.geturl()}: {error}" for server, error in zip(self._servers, failures))
         # A rejection from one server is more informative than another server being unreachable.
-        cause = next((one for one in failures if isinstance(one, LockError)), last)
+        rejections = [one for one in failures if isinstance(one, LockError)]
+        cause = min(rejections, key=lambda one: one.code != "STORE_MISMATCH", default=last)
         code = cause.code if isinstance(cause, LockError) and cause.code != "TIMEOUT" else "UNREACHABLE"
         if code == "UNREACHABLE":
             text += proxy_advice(self._servers)

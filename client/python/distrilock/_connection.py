@@ -4,6 +4,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import socket
 import ssl
 import sys
@@ -14,17 +15,22 @@ from urllib.parse import SplitResult, urlsplit
 from . import _clock as clock
 from ._errors import LockError, invalid
 from ._resolver import Endpoint, is_waiting_for_dns, resolve
+from ._secrets import NOT_SHOWN, shown_address, shown_path
 
 PORT = 13123
+# A generated access key is also a valid host name, which would go to DNS and into every error.
+_ACCESS_KEY = re.compile(r"dlk_[\w-]{43}")
 
 connections: weakref.WeakSet[socket.socket] = weakref.WeakSet()  # includes sockets that are still connecting
 
 
-def rereading(read: Callable[[str], Any], path: str) -> Callable[[], Any]:
+def rereading(read: Callable[[str], Any], path: str, what: str) -> Callable[[], Any]:
     """
     Returns a function that rereads a file, to pick up rotated keys and certificates. It falls back to the
-    last contents for a pipe, or for a file that is no longer readable.
+    last contents for a pipe, or for a file that is no longer readable. Errors call the file `what` if its
+    path may be the secret itself.
     """
+    is_shown = shown_path(os.fsdecode(path)) != NOT_SHOWN
     path, last = os.path.abspath(path), None
 
     def reread() -> Any:
@@ -32,8 +38,10 @@ def rereading(read: Callable[[str], Any], path: str) -> Callable[[], Any]:
         try:
             if last is None or os.path.isfile(path):
                 last = read(path)
-        except OSError:
+        except OSError as error:
             if last is None:
+                if error.filename is not None and not is_shown:
+                    error.filename = f"{what} {NOT_SHOWN}"
                 raise
         return last
 
@@ -46,7 +54,7 @@ def rereading(read: Callable[[str], Any], path: str) -> Callable[[], Any]:
 def tls_context(ca_file: Optional[str] = None, pem: Optional[str] = None) -> ssl.SSLContext:
     try:
         context = ssl.create_default_context(cafile=ca_file, cadata=pem)
-    except (FileNotFoundError, PermissionError) as error:
+    except OSError as error:
         error.filename = ca_file
         raise
     # Python 3.13 requires extensions that a CA from a plain `openssl req -x509` lacks.
@@ -103,11 +111,12 @@ def _endpoint(address: SplitResult) -> Endpoint:
 def parse_address(text: str) -> SplitResult:
     try:
         address = urlsplit(text.strip() if "://" in text else f"distrilock://{text.strip()}")
-        is_valid = address.hostname and address.port != 0 and address.path in ("", "/")
+        has_extras = "@" in address.netloc or address.path not in ("", "/") or address.query or address.fragment
+        is_valid = address.hostname and address.port != 0 and not (has_extras or _ACCESS_KEY.match(address.hostname))
     except ValueError:  # a malformed port or IPv6 address
         is_valid = False
     if not is_valid or address.scheme not in ("distrilock", "distrilocks"):
-        raise invalid(f"Invalid server address {text!r}. Use host, host:{PORT} or distrilocks://host.")
+        raise invalid(f"Invalid server address {shown_address(text)}. Use host, host:{PORT} or distrilocks://host.")
     return address
 
 
@@ -122,11 +131,11 @@ def load_client_config(has_servers: bool) -> Callable[[], Dict[str, Any]]:
         path = next((each for each in paths if os.path.exists(each)), None)
     if not path:
         return dict
-    config = rereading(_read_client_config, path)
+    config = rereading(_read_client_config, path, "DISTRILOCK_CLIENT_CONFIG")
     try:
         config()
     except OSError as error:
-        raise invalid(f"Cannot read the client config {path}: {error.strerror}.") from error
+        raise invalid(f"Cannot read the client config {shown_path(path)}: {error.strerror}.") from error
     return config
 
 
@@ -137,10 +146,11 @@ def _read_client_config(path: str) -> Dict[str, Any]:
         return isinstance(value, str) and value != ""
 
     problem = f"Invalid client config {path}: expected"
-    try:
+    config = None
+    with contextlib.suppress(ValueError):  # Even as a hidden context, this error would carry the whole text.
         config = json.loads(read_text(path))
-    except ValueError:
-        raise invalid(f"{problem} JSON.") from None
+    if config is None:
+        raise invalid(f"{problem} JSON.")
     servers = config.get("servers") if isinstance(config, dict) else None
     if not isinstance(servers, list) or not servers or not all(map(is_text, servers)):
         raise invalid(f'{problem} a list of addresses in "servers".')
@@ -164,5 +174,6 @@ def display_name(text: str) -> Optional[str]:
 
 
 def read_text(path: str) -> str:
-    with open(path, encoding="utf-8") as file:
+    # The repr of a UnicodeDecodeError would show the whole content.
+    with open(path, encoding="utf-8", errors="replace") as file:
         return file.read()

@@ -56,6 +56,7 @@ ERROR_CLASSES: Dict[str, Type[LockError]] = {
     "STORE_UNAVAILABLE": ConnectionError,
     "SESSION_GONE": NoSessionError,
     "UNREACHABLE": NoSessionError,
+    "STORE_MISMATCH": NoSessionError,
     "NOT_HELD": LockLostError,
     "BAD_REQUEST": InvalidRequestError,
     "DENIED": AccessDeniedError,

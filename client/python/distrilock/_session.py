@@ -33,6 +33,7 @@ from ._errors import (
 )
 from ._options import add_prefix, remove_prefix, to_fields
 from ._process import current_process
+from ._stores import KnownStores
 from ._waiting import Latch, Steps, io_threads, may_wait, start_threads
 
 PINGS_PER_GRACE = 10  # What is left of the grace period after a ping is the outage that the session survives.
@@ -105,6 +106,7 @@ class SessionOwner(Protocol):
     """The settings and connection state that a client shares with its sessions."""
 
     _servers: List[SplitResult]
+    _stores: KnownStores
     _prefix: str
     _scope: object
     _name: Optional[str]
@@ -722,9 +724,11 @@ class Session:
             raise refusal
         # Prefer a server whose store is available [P-106]. From the second round on, accept any server.
         needs_store = not self.hello and len(self._client._servers) > 1 and attempt.address not in self.failures
-        if needs_store and response.get("storeUnavailable"):
+        mismatch = self._client._stores.meet(attempt.address.geturl(), response.get("storeId"))
+        # A resume cannot change stores, so the session continues whatever other addresses have.
+        if (mismatch and not self.hello) or (needs_store and response.get("storeUnavailable")):
             connection.sendall(b'{"id": 1, "op": "bye"}\n')
-            raise ConnectionError("the server's store is unavailable", "STORE_UNAVAILABLE")
+            raise mismatch or ConnectionError("the server's store is unavailable", "STORE_UNAVAILABLE")
         self._socket, self._address = connection, attempt.address
         self._opened, self._silent_at = clock.now(), math.inf
         self.failures.clear()

@@ -1645,18 +1645,23 @@ class SeveralDaemonsTest(unittest.TestCase):
                 client.who("a")
 
     def test_daemon_that_drains_keeps_the_lock_and_new_requests_go_to_the_next_one(self) -> None:
-        draining, fallback = SERVERS[3], SERVERS[0]
-        with distrilock.connect([draining, fallback]) as client, distrilock.connect(fallback) as other:
+        draining, fallback = SERVERS[3], SERVERS[1]
+        with distrilock.connect([draining, fallback], grace=0) as client, distrilock.connect(fallback) as other:
             with client.lock("a") as lock:
                 client.raw_request("drain")
+                end = time.monotonic() + TIMEOUT
+                while not lock._session.is_draining:
+                    self.assertLess(time.monotonic(), end, "the server did not announce its drain")
+                    time.sleep(0.01)
                 with client.lock("b"):
                     self.assertEqual(other.who("b")["heldCount"], 1)
+                    self.assertEqual(client._current()._address.geturl(), fallback)
                     lock.check()
 
     def test_killed_daemon_loses_locks_and_waiters_fail_over(self) -> None:
         servers = reversed(SERVERS[1:4])
         with distrilock.connect(SERVERS[1]) as other, distrilock.connect(servers, grace=0) as client:
-            lock = client.acquire("b")
+            lock = client.acquire("c")
             holder = other.acquire("b")
             tokens: List[int] = []
 

@@ -60,7 +60,7 @@ export function webSocketOpener(
 function globalWebSocket(url: URL): WebSocketConstructor {
   if (typeof WebSocket !== "undefined") return WebSocket;
   const hint = "Use a distrilock:// address, Node 22 or later, or the webSocket option.";
-  throw unsupported(`Cannot open ${url}: this runtime has no WebSocket. ${hint}`);
+  throw unsupported(`Cannot open ${url.origin}${url.pathname}: this runtime has no WebSocket. ${hint}`);
 }
 
 class WebSocketTransport implements Transport {

@@ -1,5 +1,6 @@
 // The CLI as a subprocess, against two daemons that share a directory.
 import { deepEqual, doesNotMatch, equal, match, ok } from "node:assert/strict";
+import { cpSync } from "node:fs";
 import { userInfo } from "node:os";
 import { allProcesses, processTreeOf, send } from "../../../client/cli/child.ts";
 import { type Client, connect } from "../../../client/mod.ts";
@@ -625,9 +626,12 @@ testWithFixture(
 );
 
 testWithFixture(
-  "lock warns only about daemons that do not share its lock's store",
-  async ({ a, b }) => {
-    await using unrelated = await startDaemonProcess();
+  "lock warns only about daemons that run on a copy of its lock's store",
+  async ({ a, b, path }) => {
+    // A copy has the store's id, so only the lock itself shows the difference.
+    using copy = temporaryDirectory();
+    cpSync(path, copy.path, { recursive: true, filter: (source) => !Deno.lstatSync(source).isSocket });
+    await using unrelated = await startDaemonProcess({ directory: copy.path });
     await using client = await connect(unrelated.url);
     await using _taken = await client.acquire("taken");
     const down = "distrilock://127.0.0.1:1";
@@ -639,15 +643,16 @@ testWithFixture(
     for (const command of commands) {
       await eventually("the CLI prints a warning", () => command.errors.endsWith("\n"));
     }
-    // Each command has its own session, and has checked both a and b. The fixture's client has one more.
+    // Each command has its own session, and has asked a and b for their store and for its lock. The fixture's
+    // client has one more.
     await eventually("the checks of the shared store are over", async () => {
       const scraped = await Promise.all([a, b].map(({ httpPort }) => scrape(httpPort)));
       const total = (name: string) => scraped.reduce((sum, samples) => sum + (samples.get(name) ?? 0), 0);
-      return total("distrilock_sessions_opened_total") === 3 * commands.length + 1 &&
+      return total("distrilock_sessions_opened_total") === 5 * commands.length + 1 &&
         total('distrilock_sessions{transport="tcp",state="connected"}') === commands.length + 1;
     });
     await client.close();
-    equal(await acquiresAfterSessions(unrelated, commands.length + 1), 1, "the checks take no lock");
+    equal(await acquiresAfterSessions(unrelated, 2 * commands.length + 1), 1, "the checks take no lock");
     for (const command of commands) {
       await command.feed("");
       equal(await exitCodeOf(command), 0);

@@ -10,6 +10,7 @@ import java.util.ArrayList;
 import java.util.Collections;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.Set;
 import java.util.StringJoiner;
 import java.util.regex.Pattern;
@@ -26,6 +27,7 @@ final class Dialer {
 
   private final Settings settings;
   private final Resolver resolver = new Resolver();
+  private final KnownStores stores = new KnownStores();
   private volatile Server lastServer;
 
   Dialer(Settings settings) {
@@ -68,6 +70,11 @@ final class Dialer {
       }
       if (!connection.hello.has("session")) {
         throw LockException.of("UNSUPPORTED", "the peer is not a distrilock server");
+      }
+      Optional<LockException> mismatch = stores.meet(server, connection.hello);
+      // A resume cannot change stores, so the session continues whatever other addresses have.
+      if (mismatch.isPresent() && !fields.containsKey("resume")) {
+        throw mismatch.get();
       }
       lastServer = server;
       return connection;
@@ -130,7 +137,7 @@ final class Dialer {
       LockException error = failure.getValue();
       message.add(failure.getKey() + ": " + error.getMessage());
       cause = error.getCause() != null ? error.getCause() : cause;
-      if (!error.is("UNREACHABLE") && !error.is("TIMEOUT")) {
+      if (!error.is("UNREACHABLE") && !error.is("TIMEOUT") && !code.equals("STORE_MISMATCH")) {
         code = error.code();
       }
     }

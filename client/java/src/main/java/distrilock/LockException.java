@@ -46,7 +46,7 @@ public class LockException extends RuntimeException {
       case "BAD_REQUEST" -> new InvalidRequestException(message, cause);
       case "DEADLOCK" -> new DeadlockException(message, cause);
       case "UNAUTHENTICATED", "DENIED" -> new AccessDeniedException(code, message, cause);
-      case "UNREACHABLE", "SESSION_GONE", "STORE_UNAVAILABLE", "DRAINING" ->
+      case "UNREACHABLE", "SESSION_GONE", "STORE_UNAVAILABLE", "STORE_MISMATCH", "DRAINING" ->
           new UnavailableException(code, message, cause);
       default -> new LockException(code, message, cause);
     };

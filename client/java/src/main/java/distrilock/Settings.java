@@ -4,6 +4,7 @@ import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.nio.charset.StandardCharsets;
 import java.nio.file.Files;
+import java.nio.file.InvalidPathException;
 import java.nio.file.Path;
 import java.security.GeneralSecurityException;
 import java.security.KeyStore;
@@ -49,20 +50,20 @@ final class Settings {
     servers = addresses.orElseGet(() -> file.get().servers).stream().map(Server::parse).toList();
     accessKey =
         Optional.ofNullable(options.accessKey)
-            .or(() -> variable("DISTRILOCK_ACCESS_KEY_FILE").map(Path::of).map(Settings::keyFile))
+            .or(() -> pathVariable("DISTRILOCK_ACCESS_KEY_FILE").map(Settings::keyFile))
             .orElse(() -> file.get().accessKey);
     sslContext =
         Optional.ofNullable(options.sslContext)
-            .or(() -> variable("DISTRILOCK_CA_FILE").map(Path::of).map(Settings::caFile))
+            .or(() -> pathVariable("DISTRILOCK_CA_FILE").map(Settings::caFile))
             .orElse(() -> file.get().sslContext);
   }
 
   private static Supplier<String> keyFile(Path path) {
-    return reloading(path, Settings::parseAccessKey);
+    return reloading("the access key file", path, Settings::parseAccessKey);
   }
 
   static Supplier<SSLContext> caFile(Path path) {
-    return reloading(path, Settings::parseCertificates);
+    return reloading("the CA file", path, Settings::parseCertificates);
   }
 
   /** Adds the client's prefix to a name. */
@@ -77,9 +78,18 @@ final class Settings {
     return Optional.ofNullable(System.getenv(name)).filter(value -> !value.isEmpty());
   }
 
+  private static Optional<Path> pathVariable(String name) {
+    try {
+      return variable(name).map(Path::of);
+    } catch (InvalidPathException e) { // Its message quotes the value.
+      throw new InvalidRequestException(
+          "Invalid %s %s: expected a path. %s.".formatted(name, Secrets.NOT_SHOWN, e.getReason()));
+    }
+  }
+
   /** Ignores the default paths if there are servers, so that their key never reaches another. */
   private static Supplier<ConfigFile> loadConfigFile(boolean hasServers) {
-    Optional<Path> path = variable("DISTRILOCK_CLIENT_CONFIG").map(Path::of);
+    Optional<Path> path = pathVariable("DISTRILOCK_CLIENT_CONFIG");
     if (path.isEmpty() && !hasServers) {
       String home = variable("HOME").orElse(System.getProperty("user.home"));
       path =
@@ -91,7 +101,7 @@ final class Settings {
     if (path.isEmpty()) {
       return () -> new ConfigFile(List.of("distrilock://127.0.0.1"), null, null);
     }
-    return reloading(path.get(), Settings::parseConfigFile);
+    return reloading("the client config", path.get(), Settings::parseConfigFile);
   }
 
   private static ConfigFile parseConfigFile(Path path, String text) {
@@ -144,13 +154,14 @@ final class Settings {
   /**
    * Reads a file, and returns a supplier that reads it again. The supplier falls back to the last
    * good content: a reconnect must not fail, and lose its locks, because the file is being
-   * replaced.
+   * replaced. Errors call the file {@code what} if its path may be the secret itself.
    */
-  private static <T> Supplier<T> reloading(Path path, BiFunction<Path, String, T> parse) {
-    var last = new AtomicReference<>(parse.apply(path, read(path)));
+  private static <T> Supplier<T> reloading(
+      String what, Path path, BiFunction<Path, String, T> parse) {
+    var last = new AtomicReference<>(parse.apply(path, read(what, path)));
     return () -> {
       try {
-        last.set(parse.apply(path, read(path)));
+        last.set(parse.apply(path, read(what, path)));
       } catch (InvalidRequestException e) {
         Threads.warn("Using the previous content of " + path + ". " + e.getMessage(), null);
       }
@@ -158,11 +169,16 @@ final class Settings {
     };
   }
 
-  private static String read(Path path) {
+  private static String read(String what, Path path) {
     try {
       return Files.readString(path);
     } catch (IOException e) {
-      throw new InvalidRequestException("Cannot read the client's settings: " + e, e);
+      if (Secrets.isPlainPath(path.toString())) {
+        throw new InvalidRequestException("Cannot read " + what + ": " + e, e);
+      }
+      // The cause would quote the value.
+      throw new InvalidRequestException(
+          "Cannot read %s %s: %s.".formatted(what, Secrets.NOT_SHOWN, e.getClass().getName()));
     }
   }
 

@@ -1,6 +1,7 @@
 package distrilock.spring;
 
 import distrilock.LockClient;
+import java.nio.file.InvalidPathException;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
@@ -23,7 +24,7 @@ record DistrilockProperties(
         .filter(list -> !list.isEmpty())
         .ifPresent(list -> builder.servers(list.toArray(String[]::new)));
     ifSet(accessKey).ifPresent(key -> builder.accessKey(() -> key));
-    ifSet(caFile).map(Path::of).ifPresent(builder::caFile);
+    ifSet(caFile).map(DistrilockProperties::caPath).ifPresent(builder::caFile);
     ifSet(name).or(() -> ifSet(applicationName)).ifPresent(builder::name);
     ifSet(prefix).ifPresent(builder::prefix);
     Optional.ofNullable(grace).ifPresent(builder::grace);
@@ -31,14 +32,22 @@ record DistrilockProperties(
     return builder;
   }
 
+  private static Path caPath(String property) {
+    try {
+      return Path.of(property);
+    } catch (InvalidPathException e) { // Its message quotes the value, which may be a private key.
+      throw new IllegalArgumentException("Invalid distrilock.ca-file: " + e.getReason() + ".");
+    }
+  }
+
   /** A placeholder such as <code>${KEY:}</code> leaves an empty string if its variable is unset. */
   private static Optional<String> ifSet(String property) {
     return Optional.ofNullable(property).filter(value -> !value.isEmpty());
   }
 
-  /** Keeps the access key out of logs. */
+  /** Keeps the access key out of logs, even if it was put into an address. */
   @Override
   public String toString() {
-    return "DistrilockProperties" + servers;
+    return "DistrilockProperties[name=" + name + "]";
   }
 }

@@ -1,0 +1,37 @@
+package distrilock
+
+import (
+	"regexp"
+	"strconv"
+)
+
+// Users put a key where its file's path belongs, or a password into an address. These rules keep such values
+// out of errors, and client/protocol/secrets.ts explains them.
+
+const notShown = "(not shown, because it may be a secret)"
+
+var (
+	pathCharacters = regexp.MustCompile(`^(?:[A-Za-z]:[\\/])?[\pL\pN_ .\\/~@-]+$`)
+	pathShape      = regexp.MustCompile(`^(?:[A-Za-z]:|~|\.\.?)?[\\/]|\.(?:pem|crt|cer|key|keys|json|txt|conf)$`)
+	randomPart     = regexp.MustCompile(`dlk_|[A-Za-z0-9]{24}`)
+	base64Text     = regexp.MustCompile(`^[A-Za-z0-9/]*[A-Za-z0-9][A-Z][A-Za-z0-9/]*$`)
+	plainAddress   = regexp.MustCompile(`(?i)^(?:[a-z]+://)?[\w.\[-]*(?::[\d\]]{0,6})*/?$`)
+	// A generated access key is also a valid host name, which would go to DNS and into every error.
+	generatedKey = regexp.MustCompile(`^dlk_[\w-]{43}$`)
+)
+
+const maxShownPathBytes = 1024
+
+// isPlainPath reports whether the value of a setting is plainly a path, so that a message may repeat it.
+func isPlainPath(value string) bool {
+	return len(value) <= maxShownPathBytes && pathCharacters.MatchString(value) && pathShape.MatchString(value) &&
+		!randomPart.MatchString(value) && !base64Text.MatchString(value)
+}
+
+// shownAddress returns an invalid server address, as a message may show it.
+func shownAddress(value string) string {
+	if plainAddress.MatchString(value) && !randomPart.MatchString(value) {
+		return strconv.Quote(value)
+	}
+	return notShown
+}
