@@ -1,6 +1,6 @@
 // No client uses whichever of two independent servers answers, and each recovers from a move to a new store.
-import { equal, match, ok } from "node:assert/strict";
-import { connect as connectSocket, createServer } from "node:net";
+import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { connect as connectSocket, createServer, type Socket } from "node:net";
 import { runCommand } from "../support/daemon/command.ts";
 import type { DaemonProcess } from "../support/daemon/daemon.ts";
 import { eventually } from "../support/eventually.ts";
@@ -40,20 +40,35 @@ async function expectRecovery(driver: Driver): Promise<void> {
   );
 }
 
-/** One address that leads to the servers in turn, as a load balancer does. */
-function balancer(servers: readonly DaemonProcess[]): Disposable & { tcpPort: number; cut(): void } {
-  const { tcpPort } = unusedPorts();
-  const sockets = new Set<{ destroy(): void }>();
-  let count = 0;
-  const listener = createServer((client) => {
-    const server = connectSocket(servers[count++ % servers.length]!.tcpPort, "127.0.0.1");
+/** One address that leads to its `servers` in turn. */
+class Balancer implements Disposable {
+  readonly tcpPort = unusedPorts().tcpPort;
+  readonly httpPort = 0;
+  connections = 0;
+  readonly #sockets = new Set<Socket>();
+  readonly #listener = createServer((client) => this.#forward(client)).listen(this.tcpPort, "127.0.0.1");
+
+  constructor(public servers: readonly { tcpPort: number }[]) {}
+
+  cut(): void {
+    for (const socket of this.#sockets) socket.destroy();
+  }
+
+  [Symbol.dispose](): void {
+    this.#listener.close();
+    this.cut();
+  }
+
+  #forward(client: Socket): void {
+    const server = connectSocket(
+      this.servers[this.connections++ % this.servers.length]!.tcpPort,
+      "127.0.0.1",
+    );
     for (const [from, to] of [[client, server], [server, client]] as const) {
-      sockets.add(from);
+      this.#sockets.add(from);
       from.on("error", () => to.destroy()).pipe(to);
     }
-  }).listen(tcpPort, "127.0.0.1");
-  const cut = () => sockets.forEach((socket) => socket.destroy());
-  return { tcpPort, cut, [Symbol.dispose]: () => (listener.close(), cut()) };
+  }
 }
 
 for (const client of CLIENTS) {
@@ -98,13 +113,13 @@ for (const client of CLIENTS) {
     },
   );
 
-  Deno.test(`${client.name}: refuses an address that leads to two stores`, options, async () => {
+  Deno.test(`${client.name}: refuses an address while it leads to two stores`, options, async () => {
     await using stage = new Stage(client);
     await using other = new Stage(client);
     const [a, b] = await Promise.all([stage.server(), other.server()]);
     // After each disconnect, the resume reaches the other store, and so does the new session that follows it.
-    using address = balancer([a, b, b, a]);
-    const driver = await stage.driver([{ ...address, httpPort: 0 }]);
+    using address = new Balancer([a, b, b, a]);
+    const driver = await stage.driver([address]);
     const lock = await driver.hold("a");
     address.cut();
     await lock.event("lost");
@@ -112,7 +127,34 @@ for (const client of CLIENTS) {
     address.cut();
     await next.event("lost");
     await expectMismatch(driver, [address]);
+
+    address.servers = [a];
+    await expectRecovery(driver);
   });
+
+  Deno.test(
+    `${client.name}: an election refuses a second store, and held locks are still resumed`,
+    options,
+    async () => {
+      await using stage = new Stage(client);
+      await using other = new Stage(client);
+      const [a, b] = await Promise.all([stage.server(), other.server()]);
+      using first = new Balancer([a]);
+      using second = new Balancer([b]);
+      const driver = await stage.driver([first, second]);
+      const lock = await driver.hold("a");
+
+      first.servers = [unusedPorts()];
+      const campaign = driver.send("lead", { name: "leader", failoverMs: 15_000 });
+      await eventually("the election has tried the second store again", () => second.connections >= 2);
+      deepEqual(campaign.messages.filter(({ event }) => event === "elected"), []);
+
+      first.servers = [a];
+      first.cut();
+      await driver.release(lock).succeeds();
+      ok(!lock.isLost);
+    },
+  );
 }
 
 Deno.test("a request that waits fails too, after the connect timeout", {
