@@ -96,12 +96,16 @@ export async function connectTo(
     connectTimeout: connectTimeoutMs ?? options.connectTimeout ?? LOCK_CONNECT_TIMEOUT_MS,
   }, { queryOnly: queryOnly || undefined, omitsAdvice: true });
   const isSurveyed = addresses.length > 1 && !queryOnly;
-  using survey = new StoreSurvey(isSurveyed ? addresses : [], { client: profile, accessKey, ca });
-  const client = await (options.reconnect ? reportIfSlow(connecting, { addresses, isQuiet }) : connecting);
-  const mismatch = await survey.mismatch();
-  if (mismatch === undefined) return client;
-  await withCloseTimeout(client.close());
-  throw mismatch;
+  const survey = new StoreSurvey(isSurveyed ? addresses : [], { client: profile, accessKey, ca });
+  try {
+    const client = await (options.reconnect ? reportIfSlow(connecting, { addresses, isQuiet }) : connecting);
+    const mismatch = await survey.mismatch();
+    if (mismatch === undefined) return client;
+    await withCloseTimeout(client.close());
+    throw mismatch;
+  } finally {
+    survey.stop();
+  }
 }
 
 /** Awaits a connection attempt and prints a notice if it is slow. `isQuiet` limits that to terminals. */

@@ -21,7 +21,7 @@ export interface SurveyOptions extends Pick<SessionOptions, "client" | "accessKe
 }
 
 /** Starts at once, so that it runs beside the command's own connection attempt. */
-export class StoreSurvey implements Disposable {
+export class StoreSurvey {
   readonly #stores = new KnownStores();
   readonly #stop = new AbortController();
   readonly #responses: Promise<unknown>;
@@ -38,7 +38,8 @@ export class StoreSurvey implements Disposable {
     return this.#mismatch;
   }
 
-  [Symbol.dispose](): void {
+  /** Abandons the servers that have not responded. */
+  stop(): void {
     this.#stop.abort();
   }
 
