@@ -90,6 +90,16 @@ test("on SIGTERM, signals a thread inside try (lock), and releases when it has f
   ok(await rival.tryAcquire("a"));
 });
 
+test("on SIGTERM, warns of a thread that stays inside try (lock)", async (stage) => {
+  const server = await stage.server();
+  const environment = { DISTRILOCK_SERVER: stage.address(server) };
+  await using program = startProcess(await exitCommand("work"), { environment });
+  await eventually("the lock is held", () => program.output.includes("held"), 30_000);
+  program.kill("SIGTERM");
+  await within("the JVM exits", program.status, 20_000);
+  match(program.errors, /closed while these locks were in use, so they are left to expire: \[a\]/);
+});
+
 test("does not pin virtual threads", async (stage) => {
   const oneCarrier = ["parallelism", "maxPoolSize"].map((name) => `-Djdk.virtualThreadScheduler.${name}=1`);
   const flags = [...JVM_FLAGS, ...oneCarrier, "-Djdk.tracePinnedThreads=short", "-cp", await compiledCore()];

@@ -7,6 +7,7 @@ import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 
 /**
@@ -57,6 +58,9 @@ final class Holds {
   private static final class Hold {
     final SessionLock lock;
     final Map<Key, Entries> entries = new HashMap<>();
+
+    /** How often the thread has entered this lock together with others, by the call's keys. */
+    final Map<Set<Key>, Integer> widenedCounts = new HashMap<>();
 
     /** The end that the lock has been given, or null for none. */
     Moment leaseEnd;
@@ -109,6 +113,9 @@ final class Holds {
   /** In the order of their loss. */
   private final Map<Key, Hold> lost = new LinkedHashMap<>();
 
+  /** The lost lock of each call that {@link #abandonIfPartlyLost} has undone, in that order. */
+  private final Map<Set<Key>, SessionLock> abandoned = new LinkedHashMap<>();
+
   Holds(Monitor monitor) {
     this.monitor = monitor;
   }
@@ -160,12 +167,50 @@ final class Holds {
       hold.entries.computeIfAbsent(key, same -> new Entries()).add(end);
       current.put(key, hold);
     }
+    if (keys.size() > 1) {
+      countWidened(keys);
+    }
     if (added != null) {
       acquired.onLost(loss -> monitor.run(() -> retireIfAbandoned(added)));
     }
     var effects = new Effects();
     reentered.keySet().forEach(key -> current.get(key).fitLifetime(effects.changes));
     return effects;
+  }
+
+  private void countWidened(List<Key> keys) {
+    abandoned.remove(Set.copyOf(keys));
+    List<Hold> holds = keys.stream().map(current::get).distinct().toList();
+    if (holds.size() > 1) {
+      holds.forEach(hold -> hold.widenedCounts.merge(Set.copyOf(keys), 1, Integer::sum));
+    }
+  }
+
+  /**
+   * Undoes the calls that have entered the keys with several locks, of which only some are lost. A
+   * thread that has seen the loss often does not unlock, and the others would then stay held.
+   */
+  private void abandonIfPartlyLost(List<Key> keys) {
+    for (List<SessionLock> locks = locks(keys); locks != null; locks = locks(keys)) {
+      SessionLock lostLock = locks.stream().filter(SessionLock::isLost).findAny().orElse(null);
+      boolean isPartlyLost = lostLock != null && locks.stream().anyMatch(SessionLock::isHeld);
+      Set<Key> call = Set.copyOf(keys);
+      if (!isPartlyLost
+          || !keys.stream().allMatch(key -> entered(key).widenedCounts.containsKey(call))) {
+        return;
+      }
+      leave(keys).unused().forEach(SessionLock::startRelease);
+      abandoned.put(call, lostLock);
+      if (abandoned.size() > LOST_KEYS_MAX) {
+        abandoned.remove(abandoned.keySet().iterator().next());
+      }
+    }
+  }
+
+  /** Returns the lost lock that has ended the thread's calls with these keys, or null. */
+  SessionLock abandonedFor(List<Key> keys) {
+    // The thread may have locked the lost names again, one by one.
+    return peekCount(keys) > 0 ? null : abandoned.get(Set.copyOf(keys));
   }
 
   /** Releases the lost locks of keys that the thread is about to acquire again. */
@@ -182,6 +227,9 @@ final class Holds {
   /** Returns the lowest count of the keys. This is the calling thread's check for a loss. */
   int count(List<Key> keys) {
     keys.forEach(this::retireIfLost);
+    if (keys.size() > 1) {
+      abandonIfPartlyLost(keys);
+    }
     return peekCount(keys);
   }
 
@@ -220,6 +268,10 @@ final class Holds {
     }
     var effects = new Effects();
     for (Hold hold : holds.stream().distinct().toList()) {
+      if (!hold.widenedCounts.isEmpty()) {
+        hold.widenedCounts.computeIfPresent(
+            Set.copyOf(all), (call, count) -> count > 1 ? count - 1 : null);
+      }
       if (hold.enteredKeys().isEmpty()) {
         forget(hold);
         effects.unused.add(hold.lock);

@@ -150,6 +150,10 @@ final class ThreadLock implements FencedLock {
   @Override
   public void unlock() {
     List<Holds.Key> keys = ownKeys();
+    SessionLock abandoned = abandonedLock(keys);
+    if (abandoned != null) {
+      throw notHeld(abandoned.loss());
+    }
     List<SessionLock> locks = enteredLocks(keys);
     Holds.Effects effects = pool.monitor.get(() -> pool.holds.leave(keys));
     awaitChanges(effects);
@@ -166,11 +170,15 @@ final class ThreadLock implements FencedLock {
       }
     }
     if (loss != null) {
-      // Lock's contract names this exception, and code from other libraries catches it.
-      var error = new IllegalMonitorStateException(loss.getMessage());
-      error.initCause(loss);
-      throw error;
+      throw notHeld(loss);
     }
+  }
+
+  /** Lock's contract names this exception, and code from other libraries catches it. */
+  private static IllegalMonitorStateException notHeld(LockLostException loss) {
+    var error = new IllegalMonitorStateException(loss.getMessage());
+    error.initCause(loss);
+    return error;
   }
 
   @Override
@@ -196,6 +204,10 @@ final class ThreadLock implements FencedLock {
 
   @Override
   public HeldLock held() {
+    SessionLock abandoned = abandonedLock(ownKeys());
+    if (abandoned != null) {
+      throw abandoned.loss();
+    }
     List<SessionLock> locks = enteredLocks(ownKeys());
     locks.forEach(SessionLock::checkHeld);
     SessionLock first = locks.get(0);
@@ -274,6 +286,10 @@ final class ThreadLock implements FencedLock {
   @Override
   public String toString() {
     return "Lock" + request.names;
+  }
+
+  private SessionLock abandonedLock(List<Holds.Key> keys) {
+    return keys.size() > 1 ? pool.monitor.get(() -> pool.holds.abandonedFor(keys)) : null;
   }
 
   private List<SessionLock> enteredLocks(List<Holds.Key> keys) {

@@ -82,6 +82,21 @@ final class Threads {
 
   /** Logs a problem that no call can throw. The cause may be null. */
   static void warn(String message, Throwable cause) {
-    System.getLogger("distrilock").log(Level.WARNING, message, cause);
+    if (!isExiting()) {
+      System.getLogger("distrilock").log(Level.WARNING, message, cause);
+      return;
+    }
+    // Logging frameworks remove their handlers in a shutdown hook, which runs beside ours.
+    System.err.println("distrilock: " + message + (cause == null ? "" : " (" + cause + ")"));
+  }
+
+  /** Whether the JVM is running its shutdown hooks, during which it refuses to change them. */
+  private static boolean isExiting() {
+    try {
+      Runtime.getRuntime().removeShutdownHook(Thread.currentThread());
+      return false;
+    } catch (IllegalStateException e) {
+      return true;
+    }
   }
 }
