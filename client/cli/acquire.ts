@@ -76,7 +76,7 @@ async function handOver(lease: Lease, keyFile: string | undefined, signal: Abort
     signal.throwIfAborted();
     if (keyFile !== undefined) writeKeyFile(keyFile, keyText(lease));
   } catch (error) {
-    if (lease.isNew) await withCloseTimeout(lease[Symbol.asyncDispose]());
+    if (lease.isNew) await withCloseTimeout(lease[Symbol.asyncDispose]().catch(ignoreLoss));
     throw error;
   }
 }
@@ -307,4 +307,9 @@ function keyFileError(verb: string, path: string, error: unknown): UsageError {
   // The error's message would quote the path, which may be the key itself.
   const { code, name } = error as NodeJS.ErrnoException;
   return new UsageError(`Cannot ${verb} --key-file ${shownPath(path)}: ${code ?? name}.`);
+}
+
+/** A lease that has ended needs no release. */
+function ignoreLoss(error: unknown): void {
+  if (!(error instanceof LockLostError)) throw error;
 }

@@ -21,7 +21,7 @@ import { LockBusyError, LockError, LockLostError } from "../typescript/errors.ts
 import { formatAddress, PERMANENT_CODES } from "../typescript/failover.ts";
 import { withoutMargin } from "../typescript/expiry_timer.ts";
 import type { Lock, LockField, LockParams } from "../typescript/lock.ts";
-import { giveUp } from "../typescript/session_lock.ts";
+import { giveUp, releaseQuietly } from "../typescript/session_lock.ts";
 import { PRIORITY_MAX } from "../protocol/limits.ts";
 import { textFault } from "../protocol/text.ts";
 import type { StatusStream } from "../typescript/watch.ts";
@@ -273,7 +273,7 @@ export async function runHolding(run: HeldRun): Promise<number | undefined> {
   const guaranteedMs = withoutMargin(lifeMs);
   const times = fittedTimes(run, guaranteedMs);
   if (plan.onLost !== "ignore" && !isValidLongEnough(run, times, guaranteedMs)) {
-    await lock[Symbol.asyncDispose]();
+    await releaseQuietly(lock);
     return undefined;
   }
   const markerName = markerNameOf(lock.session);
@@ -577,7 +577,7 @@ async function runSupervised(
     // The CLI may also have been suspended since the grant.
     if (lock.remaining() <= times.leadMs) {
       printMessage(`The lock may have expired, so "${run.plan.command[0]}" was not started.`);
-      await Promise.all([watchdog.stop(), withCloseTimeout(lock[Symbol.asyncDispose]())]);
+      await Promise.all([watchdog.stop(), withCloseTimeout(releaseQuietly(lock))]);
       return EXIT_CODES.lost;
     }
     const child = start();
@@ -608,7 +608,7 @@ async function runSupervised(
     if (run.recorder) await withCloseTimeout(run.recorder.record({ code, termination }));
     // The daemon may still count the lock as held: release it, so that the next client need not wait.
     giveUp(lock);
-    await withCloseTimeout(lock[Symbol.asyncDispose]());
+    await withCloseTimeout(releaseQuietly(lock));
     return EXIT_CODES.lost;
   } finally {
     await status.return();

@@ -22,15 +22,16 @@ const (
 // [ErrLost], and so does the result of Do, even if fn returns nil. Otherwise Do returns the error of fn or of
 // [Client.Acquire]. Canceling ctx does not release the lock until fn has returned.
 //
-// A Do whose ctx derives from the context of another one uses that lock, and ignores its own options, if the
-// lock has all the names and both could be held together, as two [Shared] locks can. The outer Do then
-// waits for both functions. Any other nested request that could wait for the outer lock returns [ErrDeadlock].
+// A Do whose ctx derives from the context of another one uses that lock if the lock has all the names and both
+// could be held together, as two [Shared] locks can. With [WithTTL] or [WithMaxHold], it gets a lock of its own
+// ahead of the waiters instead. The outer Do waits for both functions. Any other nested request that could wait
+// for the outer lock returns [ErrDeadlock].
 //
 // During an outage, Do waits 2 s for the release and then leaves it to the background.
 func (c *Client) Do(ctx context.Context, name string, fn func(context.Context, *Lock) error, opts ...Option) error {
 	o := c.options(opts)
 	if outer := c.joinEnclosing(ctx, name, o); outer != nil {
-		return outer.runShared(ctx, fn)
+		return c.runNested(ctx, outer, name, o, fn)
 	}
 	l, err := c.acquire(ctx, ctx, name, o)
 	if err != nil {

@@ -5,7 +5,12 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync"
+	"time"
 )
+
+// maxPriority passes every waiter that has a lower one.
+const maxPriority = 1_000
 
 // sharedModes lists the modes that each mode both covers and admits. A nested Do in such a mode can use the
 // enclosing lock, because that lets nothing run that two separate locks would have excluded.
@@ -118,7 +123,7 @@ func (l *Lock) isEnclosing() bool {
 	return l.err == nil && (l.unused == nil || l.users > 0)
 }
 
-// joinEnclosing returns an enclosing lock that serves the request, or nil. The caller must call runShared.
+// joinEnclosing returns an enclosing lock that serves the request, or nil. The caller must call runNested.
 func (c *Client) joinEnclosing(ctx context.Context, name string, o *options) *Lock {
 	for _, outer := range c.enclosingLocks(ctx) {
 		if outer.canServe(name, o) && outer.join() {
@@ -148,9 +153,35 @@ func (l *Lock) leave() {
 	}
 }
 
-// runShared calls fn under a lock that the caller has joined. It adds a loss to the error of fn.
+// runNested calls fn inside a lock that the caller has joined. Time limits belong to a grant, so a request that
+// has one tries to get its own. It must pass the waiters, because they wait for the outer lock.
+func (c *Client) runNested(
+	ctx context.Context, outer *Lock, name string, o *options, fn func(context.Context, *Lock) error,
+) error {
+	leave := sync.OnceFunc(outer.leave)
+	defer leave()
+	if o.TTL == 0 && o.MaxHold == 0 {
+		return outer.runShared(ctx, fn)
+	}
+	o.wait, o.Priority = new(time.Duration), maxPriority
+	own, err := c.acquire(ctx, ctx, name, o)
+	if errors.Is(err, ErrBusy) || errors.Is(err, ErrUnavailable) {
+		return outer.runShared(ctx, fn)
+	}
+	if err != nil {
+		return err
+	}
+	// A function that outlasts its maximum hold must not keep the outer lock either.
+	defer context.AfterFunc(own.ctx, func() {
+		if errors.Is(own.Err(), ErrLost) {
+			leave()
+		}
+	})()
+	return own.run(fn)
+}
+
+// runShared calls fn under l. It adds a loss to the error of fn.
 func (l *Lock) runShared(ctx context.Context, fn func(context.Context, *Lock) error) error {
-	defer l.leave()
 	if err := ctx.Err(); err != nil {
 		return err
 	}

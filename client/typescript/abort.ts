@@ -44,15 +44,17 @@ export function childController(signal: AbortSignal | undefined): AbortControlle
 
 /**
  * Runs `check` before each `signal.aborted` or `throwIfAborted()`, so that expiry is detected even when a
- * blocked event loop delays timers.
+ * blocked event loop delays timers. Runs `onThrow` when `throwIfAborted()` throws.
  */
-export function checkWhenRead(signal: AbortSignal, check: () => void): void {
+export function checkWhenRead(signal: AbortSignal, check: () => void, onThrow?: () => void): void {
   const isAborted = () => {
     check();
     return Reflect.get(AbortSignal.prototype, "aborted", signal);
   };
   const throwIfAborted = () => {
-    if (isAborted()) throw signal.reason;
+    if (!isAborted()) return;
+    onThrow?.();
+    throw signal.reason;
   };
   Object.defineProperties(signal, {
     aborted: { get: isAborted },

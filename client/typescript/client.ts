@@ -46,7 +46,7 @@ import {
 import type { AcquireOptions, Lock, LockParams } from "./lock.ts";
 import { checkedOptions, rejectGenerators } from "./option_checks.ts";
 import { RESPONSE_MS } from "./response_waits.ts";
-import { markInUse, releaseAfterWork } from "./session_lock.ts";
+import { markInUse, releaseAfterWork, releaseQuietly } from "./session_lock.ts";
 import {
   type Body,
   explainingWait,
@@ -567,7 +567,8 @@ export class Requester {
       this.#failover,
       names,
       params,
-      (wait) => this.#retry(fields, { ...params, wait }, sendAcquire),
+      (wait, priority = params.priority) =>
+        this.#retry({ ...fields, priority }, { ...params, wait }, sendAcquire),
     );
   }
 
@@ -697,14 +698,14 @@ export async function runHolding<T>(
     // The LockLostError is more informative than the AbortError that it caused. Check by name, because
     // `instanceof` fails across realms in Jest.
     const isAborted = Object(error).name === "AbortError" && lock.signal.aborted;
-    await lock[Symbol.asyncDispose]();
+    await releaseQuietly(lock);
     throw isAborted ? withCallerStack(lock.signal.reason) : error;
   }
   try {
     if (finish) await finish();
     await releaseAfterWork(lock);
   } catch (error) {
-    await lock[Symbol.asyncDispose]();
+    await releaseQuietly(lock);
     if (!(error instanceof LockError)) throw error;
     error.result = result;
     throw withCallerStack(error);

@@ -9,7 +9,7 @@ import { isDisconnect, LockBusyError, LockError, LockLostError } from "./errors.
 import type { Failover } from "./failover.ts";
 import { timeZone, zoneVariable } from "./host.ts";
 import type { Lock } from "./lock.ts";
-import { reportForLock, sendForLock } from "./session_lock.ts";
+import { releaseQuietly, reportForLock, sendForLock } from "./session_lock.ts";
 import { SCHEDULE_SEPARATOR } from "../protocol/job_text.ts";
 import { JOB_ERROR_BYTES_MAX } from "../protocol/limits.ts";
 import type { Checked, JobStart, ResponseByOperation } from "../protocol/messages.ts";
@@ -116,10 +116,10 @@ export async function startJob(lock: Lock, params: JobParams, invokedMs: number)
     const fields = () => ({ ...periodFields(params, invokedMs), attempts, startNext, force });
     const start = await sendForLock(lock, "startJob", fields);
     if (start.run) lock.assertHeld();
-    else await lock[Symbol.asyncDispose]();
+    else await releaseQuietly(lock);
     return start;
   } catch (error) {
-    await lock[Symbol.asyncDispose]();
+    await releaseQuietly(lock);
     throw error;
   }
 }

@@ -23,7 +23,7 @@ import { ConnectionError, invalidRequest, LockError } from "./errors.ts";
 import { backoffMs, pause, PERMANENT_CODES as PERMANENT_CONNECT_CODES } from "./failover.ts";
 import type { AcquireOptions, Lock } from "./lock.ts";
 import { RESPONSE_MS } from "./response_waits.ts";
-import { markInUse, ON_RELEASE } from "./session_lock.ts";
+import { markInUse, ON_RELEASE, releaseQuietly } from "./session_lock.ts";
 import type { ErrorCode } from "../protocol/codes.ts";
 import { type Duration, durationMs } from "../protocol/duration.ts";
 import { LIFE_MS_MAX } from "../protocol/limits.ts";
@@ -233,7 +233,7 @@ async function runTerm(lock: Lock, ending: AbortSignal, body: TermBody): Promise
   } finally {
     ON_RELEASE.delete(lock);
     for (const each of unlisten) each();
-    const released = lock[Symbol.asyncDispose]();
+    const released = releaseQuietly(lock);
     // After an abort, wait only briefly. If the server is unreachable, the release is sent on reconnect.
     if (
       await isSettledFirst(released, ending) ||

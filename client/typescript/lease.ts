@@ -102,7 +102,8 @@ export interface Lease
   toJSON(): Pick<Lease, "names" | "mode" | "token" | "guarantee" | "expires">;
   /**
    * Releases the lease, unless this is an attempt: its block may have failed, and the retry needs the lease.
-   * Never throws a {@link LockError}, which could mask an error from the block.
+   *
+   * @throws {LockLostError} if the lease had already ended, unless another method has thrown that.
    */
   [Symbol.asyncDispose](): Promise<void>;
 }
@@ -139,6 +140,7 @@ class KeyedLease implements Lease {
   /** The end of {@link remaining} on the client's clock. */
   #untilMs = 0;
   #released: Promise<void> | undefined;
+  #isLossThrown = false;
 
   constructor(
     failover: Failover,
@@ -215,17 +217,23 @@ class KeyedLease implements Lease {
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    if (this.attempt === undefined) await this.releaseQuietly();
+    if (this.attempt !== undefined) return;
+    // Throwing the loss again would wrap it in a SuppressedError, which its handler would not recognize.
+    const isLossNew = !this.#released && !this.#isLossThrown;
+    const loss = await this.releaseQuietly();
+    if (loss && isLossNew) throw loss;
   }
 
-  /** Releases the lease, and reports a failure as a status event. */
-  async releaseQuietly(): Promise<void> {
+  /** Releases the lease. Resolves to its loss, if any, and reports other failures as status events. */
+  async releaseQuietly(): Promise<LockLostError | undefined> {
     try {
       await this.release();
     } catch (error) {
       if (!(error instanceof LockError)) throw error;
-      if (!(error instanceof LockLostError)) this.#failover.onReleaseFailed(this, error);
+      if (error instanceof LockLostError) return error;
+      this.#failover.onReleaseFailed(this, error);
     }
+    return undefined;
   }
 
   get #reference(): LeaseReference {
@@ -236,7 +244,10 @@ class KeyedLease implements Lease {
     try {
       this.#update(await sendLeaseRequest(this.#failover, op, { ...this.#reference, ...params }), sentMs);
     } catch (error) {
-      if (error instanceof LockLostError) this.#untilMs = 0;
+      if (error instanceof LockLostError) {
+        this.#untilMs = 0;
+        this.#isLossThrown = true;
+      }
       throw error;
     }
   }

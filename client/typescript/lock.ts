@@ -260,9 +260,11 @@ export interface Lock extends AsyncDisposable {
   /** Returns the fields for a log entry. `JSON.stringify` and loggers call it. */
   toJSON(): Pick<Lock, "names" | "mode" | "token" | "guarantee" | "held" | "expires">;
   /**
-   * Releases the lock if it is still held. Never throws a {@link LockError}, which could mask an error from
-   * the block. Use {@link signal} or {@link assertHeld} to detect a loss. During an outage, waits 2 s and
-   * then leaves the release to the background.
+   * Releases the lock if it is still held. During an outage, waits 2 s and then leaves the release to the
+   * background.
+   *
+   * @throws {LockLostError} if the lock was lost, unless one of its methods or `signal.throwIfAborted()` has
+   * already thrown that. If the block has thrown too, `await using` combines both in a `SuppressedError`.
    */
   [Symbol.asyncDispose](): Promise<void>;
 }

@@ -150,7 +150,7 @@ export class Locks {
     if (result.status === "rejected") return;
     // A successful cancel also releases the lock on the server.
     if (cancel.status === "fulfilled") result.value.markCancelled();
-    else await result.value[Symbol.asyncDispose]();
+    else await result.value.releaseQuietly();
   }
 
   /** Confirms a delayed grant by renewing the lock and, if necessary, the session's timers. */
@@ -161,7 +161,7 @@ export class Locks {
       lock.assertHeld();
       return lock;
     } catch (error) {
-      await lock[Symbol.asyncDispose]();
+      await lock.releaseQuietly();
       // The caller never received the lock, so report an outage rather than a lost lock.
       if (this.session.end) throw this.session.end;
       if (!(error instanceof LockLostError) || error.reason !== "store") throw error;

@@ -14,8 +14,9 @@ import type { Failover } from "./failover.ts";
 import { type AsyncContext, builtin } from "./host.ts";
 import type { AcquireOptions, Lock } from "./lock.ts";
 import { asShareable } from "./session_lock.ts";
-import { assertActive, hasHoldOptions, type ShareableLock } from "./share.ts";
+import { assertActive, type GrantedLock, hasHoldOptions, type ShareableLock } from "./share.ts";
 import type { InMs } from "../protocol/duration.ts";
+import { PRIORITY_MAX } from "../protocol/limits.ts";
 import type { EnclosingLock } from "../protocol/messages.ts";
 import { compatible, covers, type Mode, parseMode } from "../protocol/modes.ts";
 
@@ -87,6 +88,12 @@ const OWN_LOCK_WAIT_MS = 2_000;
 
 /** The granted locks that a warning has named. */
 const WARNED = new WeakSet<Lock>();
+
+/**
+ * For a reader's lock that has passed waiters, the outermost lock around it. Once that lock's holder is done,
+ * further readers have to queue, as if they all shared that lock.
+ */
+const PASSED_FOR = new WeakMap<Lock, GrantedLock>();
 
 /** The lock of one running body. */
 interface Scope {
@@ -181,13 +188,14 @@ export async function shareExplicitly<T>(
  * reader can. If there is none, returns the result of `acquire`.
  *
  * Sharing is the second choice in two cases. Readers that each start the next would keep one grant for ever
- * and starve a writer. A share also has the holder's time limits and listeners instead of its own.
+ * and starve a writer. A share also has the holder's time limits and listeners, so a reader with its own
+ * takes a lock ahead of the waiters.
  */
 export async function shareOrAcquire(
   client: Failover,
   names: string | readonly string[],
   params: InMs<AcquireOptions>,
-  acquire: (wait: number | undefined) => Promise<Lock>,
+  acquire: (wait: number | undefined, priority?: number) => Promise<Lock>,
 ): Promise<Lock> {
   const { owner, signal } = params;
   const inner = { ...params, names: [names].flat() };
@@ -199,22 +207,36 @@ export async function shareOrAcquire(
   let { wait } = params;
   let outer = findOuter();
   // If an owner waited behind a writer that waits for the same owner, the server would report a deadlock.
-  const shouldQueue = outer?.isHolderDone && owner === undefined;
+  const shouldQueue = outer && (PASSED_FOR.get(outer) ?? outer).isHolderDone && owner === undefined;
   if (outer && (shouldQueue || outer.hasHoldOptions || hasHoldOptions(params))) {
     const firstWaitMs = shouldQueue ? Math.min(wait ?? Infinity, OWN_LOCK_WAIT_MS) : 0;
     const startMs = client.clock.now();
     try {
       return await acquire(firstWaitMs);
     } catch (error) {
-      signal?.throwIfAborted();
-      // The caller did not choose this short wait, so an outage must not fail the request either.
-      if (!(error instanceof LockBusyError || error instanceof ConnectionError)) throw error;
+      throwUnlessRefused(error, signal);
       outer = findOuter();
       if (!outer && wait === firstWaitMs) throw error;
       wait &&= Math.max(1, Math.ceil(startMs + wait - client.clock.now()));
     }
   }
+  if (outer && hasHoldOptions(params)) {
+    try {
+      const own = await acquire(0, PRIORITY_MAX);
+      PASSED_FOR.set(own, PASSED_FOR.get(outer) ?? outer);
+      return own;
+    } catch (error) {
+      throwUnlessRefused(error, signal);
+      outer = findOuter();
+    }
+  }
   return outer?.share() ?? await explainingWait(client, names, params, acquire(wait));
+}
+
+/** The caller did not choose a reader's short attempts, so neither a holder nor an outage may fail it. */
+function throwUnlessRefused(error: unknown, signal: AbortSignal | undefined): void {
+  signal?.throwIfAborted();
+  if (!(error instanceof LockBusyError || error instanceof ConnectionError)) throw error;
 }
 
 /**

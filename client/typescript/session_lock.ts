@@ -76,6 +76,11 @@ export function releaseAfterWork(lock: Lock): Promise<void> {
   return lock instanceof SessionLock ? lock.releaseAfterWork() : lock.release();
 }
 
+/** Like {@link releaseAfterWork}, but never throws a `LockError`, which could mask another error. */
+export function releaseQuietly(lock: Lock): Promise<void> {
+  return lock instanceof SessionLock ? lock.releaseQuietly() : lock[Symbol.asyncDispose]();
+}
+
 /** Gives up a lock that is about to expire, so that its release counts as a loss. */
 export function giveUp(lock: Lock): void {
   if (lock.held) (lock as SessionLock).lose("expired", {}, { isExpiredLocally: true });
@@ -172,6 +177,8 @@ export class SessionLock implements GrantedLock {
   /** Whether the holder's own work is running, as opposed to that of a sharer. */
   #isInUse = false;
   #isBodyRunning = false;
+  /** Whether a call has thrown the loss or will, so that the end of an `await using` block need not. */
+  #isLossThrown = false;
   /** The number of running requests that have passed this object as `within`. */
   #sharerCount = 0;
   /** The number of active {@link Share}s. */
@@ -260,7 +267,7 @@ export class SessionLock implements GrantedLock {
       this.#controller = new AbortController();
       if (this.#loss) this.#controller.abort(this.#loss);
       // Check for expiry whenever the signal is read, in case timers are delayed.
-      checkWhenRead(this.#controller.signal, () => void this.held);
+      checkWhenRead(this.#controller.signal, () => void this.held, () => this.#isLossThrown = true);
     }
     return this.#controller.signal;
   }
@@ -271,6 +278,7 @@ export class SessionLock implements GrantedLock {
 
   assertHeld(): void {
     if (this.held) return;
+    this.#isLossThrown = true;
     if (this.#loss) throw withCallerStack(this.#loss);
     throw alreadyReleased(this.name);
   }
@@ -294,7 +302,7 @@ export class SessionLock implements GrantedLock {
     });
     const withdraw = () => requests.withdraw(pending);
     const end = await waitOrCancel(this.#session, pending, { wait, signal, withdraw });
-    if (end === undefined) await keepingAlive(this.#session.clock, this.#detectLoss(pending.response));
+    if (end === undefined) await this.#forCaller(this.#detectLoss(pending.response));
     // If the conversion completed before the cancel arrived, report success.
     else if (end.withdrawn?.[1].status !== "fulfilled") throw end.reason;
     // The process may have stalled since the response was sent, and the lock may have expired meanwhile.
@@ -308,7 +316,7 @@ export class SessionLock implements GrantedLock {
     if (params.ttl !== undefined && params.ttl > (this.#options.maxHold ?? Infinity)) {
       warnOnce("renew() cannot extend a lock beyond its maxHold.");
     }
-    await keepingAlive(this.#session.clock, this.#renew(params.ttl, params.atLeast));
+    await this.#forCaller(this.#renew(params.ttl, params.atLeast));
   }
 
   async verify(): Promise<boolean> {
@@ -322,7 +330,17 @@ export class SessionLock implements GrantedLock {
 
   async setValue(text: string): Promise<void> {
     this.assertHeld();
-    await this.#request("set", { value: text });
+    await this.#forCaller(this.#request("set", { value: text }));
+  }
+
+  /** Awaits a request whose error the application receives. */
+  async #forCaller(request: Promise<void>): Promise<void> {
+    try {
+      await keepingAlive(this.#session.clock, request);
+    } catch (error) {
+      this.#isLossThrown ||= error instanceof LockLostError;
+      throw error;
+    }
   }
 
   /** See {@link sendForLock}. */
@@ -429,7 +447,7 @@ export class SessionLock implements GrantedLock {
 
   async #releaseIfDue(): Promise<void> {
     if (this.isActive || this.#isShared) this.#reportUse();
-    else await this.#dispose();
+    else await this.releaseQuietly();
   }
 
   setInUse(isInUse: boolean): void {
@@ -448,6 +466,7 @@ export class SessionLock implements GrantedLock {
   }
 
   release(): Promise<void> {
+    this.#isLossThrown = true;
     if (!this.#isShared) return this.releaseNow();
     this.#deferredRelease = this.#sharerCount > 0 ? "requested" : "due";
     if (this.held) return Promise.resolve();
@@ -502,6 +521,17 @@ export class SessionLock implements GrantedLock {
   }
 
   async #dispose(): Promise<void> {
+    // Throwing the loss again would wrap it in a SuppressedError, which its handler would not recognize.
+    const isLossNew = !this.#isLossThrown;
+    try {
+      await this.releaseAfterWork();
+    } catch (error) {
+      if (isLossNew && error instanceof LockLostError) throw error;
+      this.#onReleaseError(error);
+    }
+  }
+
+  async releaseQuietly(): Promise<void> {
     try {
       await this.releaseAfterWork();
     } catch (error) {

@@ -23,6 +23,7 @@ import { RUNTIME_CLOCK } from "./clock.ts";
 import { LockError } from "./errors.ts";
 import { pause } from "./failover.ts";
 import type { AcquireOptions, Lock } from "./lock.ts";
+import { releaseQuietly } from "./session_lock.ts";
 import { type Duration, durationMs } from "../protocol/duration.ts";
 import type { Party } from "../protocol/messages.ts";
 import type { Mode } from "../protocol/modes.ts";
@@ -191,7 +192,7 @@ export class WebLocks {
     if (lock === null) return await request.callback(null);
     // An abort that came after the grant, but before the callback was called, still counts.
     if (request.signal?.aborted) {
-      await lock[Symbol.asyncDispose]();
+      await releaseQuietly(lock);
       throw request.signal.reason;
     }
     return await whileHeld(lock, () => request.callback(new WebLock(lock, request)));
@@ -273,7 +274,7 @@ async function whileHeld<T>(lock: Lock, body: () => T): Promise<Awaited<T>> {
   const { signal, name } = lock;
   const loss = () => domException("AbortError", `Lock "${name}" was lost.`, signal.reason);
   if (signal.aborted) {
-    await lock[Symbol.asyncDispose]();
+    await releaseQuietly(lock);
     throw loss();
   }
   let onLost!: () => void;
@@ -376,7 +377,7 @@ async function stealLock(client: Client, name: string, waitMs: number, more: Ext
     return lock;
   } catch (error) {
     // Do not await the release, since the server may be unresponsive.
-    void lock[Symbol.asyncDispose]();
+    void releaseQuietly(lock);
     throw error;
   } finally {
     controller.abort();

@@ -294,6 +294,29 @@ scenario(
 );
 
 scenario(
+  "a nested reader with a maximum hold gets it, and still passes a writer",
+  { needs: "nesting" },
+  async (stage) => {
+    const { driver, rival } = await stage.start();
+    const inner = { name: "a", mode: "shared", maxHoldMs: LONG_TTL_MS };
+    const block = await driver.enter("a", { mode: "shared", inner });
+    const writer = rival.acquire("a", { wait: "20s" });
+    writer.catch(() => {}); // Its error must not hide that of an assertion.
+    await untilWaiting(rival, "a", 1);
+    const events = rival.watch("a");
+    await events.ready;
+    driver.proceed(block);
+    await block.succeeds();
+    for await (const event of events) {
+      if (event.event !== "granted") continue;
+      deepEqual([event.party.mode, event.party.atMaxHold], ["PR", true]);
+      break;
+    }
+    await writer;
+  },
+);
+
+scenario(
   "a nested request that could hang fails without contention",
   { needs: "deadlocks" },
   async (stage) => {

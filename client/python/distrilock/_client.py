@@ -25,8 +25,8 @@ from ._errors import (
 from ._lease import lease_session
 from ._lock import BaseLock, release_quietly
 from ._nesting import (
-    LockT, Section, enclosing_fields, find_shareable, guard_wait, is_used_by_thread, own_lock_wait, share_enclosing,
-    share_explicitly,
+    LockT, PRIORITY_MAX, Section, enclosing_fields, find_shareable, guard_wait, has_hold_options, is_used_by_thread,
+    own_lock_wait, share_enclosing, share_explicitly,
 )
 from ._options import Duration, Names, check_options, to_fields, to_names, to_seconds
 from ._process import Process, begin_child
@@ -224,13 +224,14 @@ class BaseClient(Generic[LockT]):
             return share_explicitly(section, self._scope, self._lock_class, within, names, options)
         shareable = find_shareable(self._scope, self._lock_class, reentrant, names, options)
         if shareable:
-            return (yield from self._share_or_acquire(names, section, shareable, options))
+            return (yield from self._share_or_acquire(names, section, shareable, reentrant, options))
         lock = yield from self._acquire(names, section.taken, **options)
         section.enter(lock)
         return lock
 
     def _share_or_acquire(
-        self, names: List[str], section: Section[LockT], shareable: List[Tuple[Section[LockT], LockT]], options: Message
+        self, names: List[str], section: Section[LockT], shareable: List[Tuple[Section[LockT], LockT]],
+        reentrant: bool, options: Message,
     ) -> Steps[LockT]:
         """Starts a block under an enclosing lock, unless a new lock is better and can be had in time."""
         self._validate(options)
@@ -249,10 +250,28 @@ class BaseClient(Generic[LockT]):
                 if is_interrupt(error) or section.taken or (not shareable and wait == first_wait):
                     raise
             wait = wait and max(start + wait - clock.now(), 0.001)
+        if shareable and has_hold_options(options) and not (reentrant and shareable[0][0].is_callers()):
+            own = yield from self._pass_waiters(names, section, shareable[0][1], options)
+            if own is not None:
+                return own
         shared = share_enclosing(section, shareable)
         if shared is not None:
             return shared
         lock = yield from self._acquire(names, section.taken, wait=wait, **options)
+        section.enter(lock)
+        return lock
+
+    def _pass_waiters(
+        self, names: List[str], section: Section[LockT], outer: LockT, options: Message
+    ) -> Steps[Optional[LockT]]:
+        """Tries to start a block with its own lock, ahead of the requests that wait for `outer`."""
+        try:
+            lock = yield from self._wait_for_lock(names, section.taken, 0, {**options, "priority": PRIORITY_MAX})
+        except (LockBusyError, ConnectionError) as error:
+            if is_interrupt(error) or section.taken:
+                raise
+            return None
+        lock._passed_for = outer._passed_for or outer
         section.enter(lock)
         return lock
 

@@ -56,6 +56,7 @@ class BaseLock:
         self._has_unrelated = False  # whether a sharer may be unrelated to the holder, or invited by one that is
         self._converter: Optional[object] = None  # the `Section.share` that has converted the lock for itself
         self._has_warned = False  # whether a request that seems nested in this lock has logged a warning
+        self._passed_for: Optional[BaseLock] = None  # the outermost lock in whose block this one has passed waiters
         self._process = session.process
         self._id: int = grant["lock"]
         self._session = session

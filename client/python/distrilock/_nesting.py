@@ -27,6 +27,7 @@ from ._waiting import Steps, T, with_alarm
 
 WARNING_SECONDS = 2.0  # how long a request that seems nested waits before the client warns about it
 OWN_LOCK_WAIT_SECONDS = 2.0  # how long a reader waits for its own lock before it shares one whose holder is done
+PRIORITY_MAX = 1_000
 
 _HOLD_OPTIONS = ("max_hold", "ttl", *CALLBACKS)  # These cannot apply to just one sharer of a lock.
 _MIXED_ADVICE = "Synchronous and asyncio code cannot share a lock, so acquire it in only one of them."
@@ -204,9 +205,14 @@ def own_lock_wait(outer: Section[LockT], lock: LockT, options: Message) -> Optio
     if outer.is_callers():
         return None
     # If an owner waited behind a writer that waits for the same owner, the server would report a deadlock.
-    if lock._is_release_due and options.get("owner") is None:
+    if (lock._passed_for or lock)._is_release_due and options.get("owner") is None:
         return OWN_LOCK_WAIT_SECONDS
-    return 0 if any(options.get(key) or lock._options.get(key) for key in _HOLD_OPTIONS) else None
+    return 0 if has_hold_options(options) or has_hold_options(lock._options) else None
+
+
+def has_hold_options(options: Message) -> bool:
+    """Whether a request has time limits or callbacks, which need a grant of its own."""
+    return any(options.get(key) for key in _HOLD_OPTIONS)
 
 
 def _admits_unrelated(lock: BaseLock, options: Message) -> bool:

@@ -235,7 +235,7 @@ class Client(BaseClient[Lock]):
 
         With `reentrant`, reuses the lock of an enclosing block in this thread, including its options, if
         that lock has all the names in the same or a stronger mode. The outer block releases it. A shared lock
-        inside a shared lock does this without the option.
+        inside a shared lock does this without the option, unless it has time limits or callbacks of its own.
 
         Another thread reuses a lock by passing it as `within`. Blocks that share a lock do not exclude each other,
         and the last of them releases it. Raises InvalidRequestError if the lock is another client's or does not

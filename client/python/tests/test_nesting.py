@@ -307,11 +307,12 @@ class TaskNestingTest(unittest.IsolatedAsyncioTestCase):
     async def test_reader_with_an_owner_does_not_queue_behind_a_writer(self) -> None:
         async def block(lock: aio.Lock) -> None:
             for ttl in (None, 60):
-                self.assertIs(await asyncio.create_task(self.enter(mode="shared", owner="job", ttl=ttl)), lock)
+                inner = await asyncio.create_task(self.enter(mode="shared", owner="job", ttl=ttl))
+                self.assertEqual(inner is lock, ttl is None)
 
         await self.behind_writer(block, owner="job")
 
-    async def test_reader_shares_only_a_busy_lock_if_either_has_a_time_limit_or_callback(self) -> None:
+    async def test_reader_shares_the_limits_and_callbacks_of_a_busy_lock_only_if_it_has_none(self) -> None:
         callbacks = [{name: lambda _: None} for name in ("on_yield", "on_expiring", "on_lost")]
         for option in ({"max_hold": 60}, {"ttl": 60}, *callbacks):
             for outer_options, options in ((option, {}), ({}, option)):
@@ -319,8 +320,26 @@ class TaskNestingTest(unittest.IsolatedAsyncioTestCase):
                     self.assertIsNot(await asyncio.create_task(self.enter(mode="shared", **options)), outer)
                     writer = asyncio.create_task(self.enter())
                     await asyncio.to_thread(until_waiting, self.other, "a")
-                    self.assertIs(await asyncio.create_task(self.enter(mode="shared", **options)), outer)
+                    inner = await asyncio.create_task(self.enter(mode="shared", **options))
+                    self.assertEqual(inner is outer, not options)
                 await writer
+
+    async def test_readers_with_limits_that_each_start_the_next_let_a_writer_in(self) -> None:
+        tasks: List[asyncio.Task[Any]] = []
+
+        async def read() -> None:
+            async with self.client.lock("a", mode="shared", ttl=60):
+                if not tasks:
+                    tasks.append(asyncio.create_task(self.enter()))
+                    await asyncio.to_thread(until_waiting, self.other, "a")
+                await asyncio.sleep(0.02)
+                if not tasks[0].done():
+                    tasks.append(asyncio.create_task(read()))
+                    await asyncio.sleep(0.01)
+
+        await read()
+        await asyncio.wait_for(tasks[0], TIMEOUT)
+        await asyncio.gather(*tasks)
 
     async def test_request_that_shares_a_lock_has_its_options_validated(self) -> None:
         async with self.client.lock("a", mode="shared") as outer:

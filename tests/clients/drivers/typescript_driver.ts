@@ -74,7 +74,7 @@ const OPERATIONS: Record<string, (request: Request, signal: AbortSignal) => Prom
       print({ id, event: "entered", token: lock.token });
       await new Promise<void>((resolve) => gates.set(id, resolve));
       if (!inner) return;
-      const options = { mode: inner.mode, slots: inner.slots, wait: inner.waitMs };
+      const options = { mode: inner.mode, slots: inner.slots, wait: inner.waitMs, maxHold: inner.maxHoldMs };
       token = await client.request(inner.name, options, (lock) => lock.token);
     };
     if (via === "once") await client.once(name, { schedule: "@yearly" }, work);

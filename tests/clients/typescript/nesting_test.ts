@@ -13,7 +13,7 @@ import {
 } from "../../../client/mod.ts";
 import { WebLocks } from "../../../client/typescript/web_locks.ts";
 import { startDaemon } from "../../support/daemon/daemon.ts";
-import { eventually } from "../../support/eventually.ts";
+import { eventually, within } from "../../support/eventually.ts";
 import { untilWaiting } from "../stage.ts";
 
 const BRIEFLY = { wait: 20 };
@@ -453,11 +453,11 @@ test("a reader with an owner does not queue behind a writer that waits for that 
 
   await behindWriter(client, options, async ({ id }) => {
     equal(await client.request("a", options, (lock) => lock.id), id);
-    equal(await client.request("a", { ...options, ttl: "1m" }, (lock) => lock.id), id);
+    notEqual(await client.request("a", { ...options, ttl: "1m" }, (lock) => lock.id), id);
   });
 });
 
-test("a reader shares only a busy lock if either request has a time limit or a listener", async (client) => {
+test("a reader shares the time limits and listeners of a busy lock only if it has none itself", async (client) => {
   for (const option of [{ maxHold: "1m" }, { ttl: "1m" }, { onYield() {} }, { onExpiring() {} }]) {
     for (const [outer, inner] of [[option, {}], [{}, option]]) {
       const { writer } = await client.request("a", { ...SHARED, ...outer }, async ({ id }) => {
@@ -465,12 +465,32 @@ test("a reader shares only a busy lock if either request has a time limit or a l
         notEqual(await read(), id);
         const writer = client.acquire("a");
         await untilWaiting(client, "a", 1);
-        equal(await read(), id);
+        equal(await read() === id, outer === option);
         return { writer };
       });
       await (await writer).release();
     }
   }
+});
+
+test("readers with limits of their own that each start the next let a writer in", async (client) => {
+  let writer: Promise<Lock> | undefined;
+  let hasWritten = false;
+  const chain = Promise.withResolvers<void>();
+  const read = (): Promise<void> =>
+    client.request("a", { ...SHARED, ttl: "1m" }, async () => {
+      if (hasWritten) return chain.resolve();
+      if (!writer) {
+        writer = client.request("a", (lock) => (hasWritten = true, lock));
+        await untilWaiting(client, "a", 1);
+      }
+      await sleep(20);
+      read().catch(chain.reject);
+      await sleep(10);
+    });
+  await read();
+  await within("the writer gets its turn", chain.promise);
+  await writer;
 });
 
 // The option `within`

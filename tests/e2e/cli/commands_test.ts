@@ -633,7 +633,7 @@ testWithFixture(
     cpSync(path, copy.path, { recursive: true, filter: (source) => !Deno.lstatSync(source).isSocket });
     await using unrelated = await startDaemonProcess({ directory: copy.path });
     await using client = await connect(unrelated.url);
-    await using _taken = await client.acquire("taken");
+    await client.acquire("taken");
     const down = "distrilock://127.0.0.1:1";
     const servers = [a, b, unrelated].map(({ url }) => url).concat(down).join();
     await using stack = new AsyncDisposableStack();

@@ -1,6 +1,6 @@
 // The default timeout, closing with work that does not stop, and requests during an outage, on a manual
 // clock.
-import { deepEqual, equal, fail, match, ok, rejects } from "node:assert/strict";
+import { deepEqual, equal, fail, match, ok, rejects, throws } from "node:assert/strict";
 import process from "node:process";
 import { GRACE_MS_DEFAULT } from "../../../client/typescript/connect.ts";
 import { acceptReconnect, grantedLock, openClient, type Opened, settle, stateOf } from "./scripted_server.ts";
@@ -59,7 +59,7 @@ Deno.test("closing leaves the lock of work that does not stop to expire, and war
   const opened = await openClient({ grace: GRACE_MS_DEFAULT });
   const { client, clock, server } = opened;
   const idle = await grantedLock(opened, "idle");
-  await using _busy = await grantedLock(opened, "busy");
+  await using busy = await grantedLock(opened, "busy");
   const warnings: string[] = [];
   const { emitWarning } = process;
   using restore = new DisposableStack();
@@ -76,6 +76,7 @@ Deno.test("closing leaves the lock of work that does not stop to expire, and war
   equal(server.take("cancel").request, idle.id);
   deepEqual(server.received, []);
   match(warnings.join(), /"busy" was in use/);
+  throws(() => busy.assertHeld(), { name: "LockLostError" });
 });
 
 Deno.test("a body does not start if the client is closed just after the grant", async () => {
@@ -139,7 +140,7 @@ Deno.test("a session that has expired locally is not ended on the server while i
   const opened = await openClient({ grace: GRACE_MS_DEFAULT });
   await using lock = await grantedLock(opened, "a");
   opened.clock.stall(GRACE_MS_DEFAULT);
-  equal(lock.held, false);
+  throws(() => lock.assertHeld(), { name: "LockLostError" });
 
   await opened.client.close();
 

@@ -11,6 +11,8 @@ final class DefaultLockClient implements LockClient {
   private record LockPair(FencedLock readLock, FencedLock writeLock)
       implements FencedReadWriteLock {}
 
+  private static final int PRIORITY_MAX = 1_000;
+
   private final SessionPool pool;
   private final Thread exitHook = Threads.factory("exit").newThread(this::close);
 
@@ -66,10 +68,23 @@ final class DefaultLockClient implements LockClient {
       throws E, InterruptedException {
     for (SessionLock outer : Blocks.enclosing(pool)) {
       if (outer.canServe(request)) {
-        return Blocks.run(outer, work);
+        SessionLock own = request.lifetimeMs() < Moment.FOREVER_MS ? passWaiters(request) : null;
+        return own == null ? Blocks.run(outer, work) : Blocks.runAndRelease(own, work);
       }
     }
     return Blocks.runAndRelease(acquireInThread(request), work);
+  }
+
+  /**
+   * Tries to give a nested reader a lock of its own, so that its time limits apply. It must pass
+   * the waiters, because they wait for the enclosing lock. Returns null if it cannot.
+   */
+  private SessionLock passWaiters(LockRequest request) throws InterruptedException {
+    try {
+      return acquireInThread(request.maxWait(Duration.ZERO).priority(PRIORITY_MAX));
+    } catch (LockBusyException | UnavailableException e) {
+      return null; // The enclosing lock still protects the work.
+    }
   }
 
   @Override

@@ -88,7 +88,8 @@ public interface LockClient extends AutoCloseable {
 
   /**
    * Runs work in this thread under a lock, and interrupts it if the lock is lost. A nested call
-   * uses the outer lock if both could be held together, as two shared locks can.
+   * uses the outer lock if both could be held together, as two shared locks can. With a TTL or a
+   * maximum hold, it gets a lock of its own ahead of the waiters instead.
    *
    * @throws LockLostException if the lock was lost, with any exception of the work as its cause
    * @see #acquire(LockRequest)
