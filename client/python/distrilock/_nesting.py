@@ -227,13 +227,18 @@ def _admits_unrelated(lock: BaseLock, options: Message) -> bool:
 def enclosing_fields(session: Session) -> Message:
     """
     Returns the request fields that tell the server which blocks surround a wait, so that it can detect a deadlock
-    with other programs [P-195]. The locks of every client count, because each of them stays held meanwhile.
+    with other programs [P-195]. Another client's block is only a hint: tests use a second client in one thread to
+    play a rival, and expect its wait to time out.
     """
     sections = _sections.get()
     if not sections:
         return {}
     enclosing = [
-        {"session": lock._session.hello["session"], "lock": lock._id, "proven": section.is_callers()}
+        {
+            "session": lock._session.hello["session"],
+            "lock": lock._id,
+            "proven": section.is_callers() and lock._session._client._scope is session._client._scope,
+        }
         for section in sections
         if (lock := section.lock) and not section.has_left and not lock._process.is_parent and lock.held
     ]

@@ -3,7 +3,9 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextvars
+import os
 import unittest
+from unittest import mock
 
 import distrilock
 from test_client import SERVERS, TIMEOUT, until_waiting
@@ -34,13 +36,23 @@ class CycleTest(unittest.TestCase):
             client.acquire("b", wait=0.1)
         return caught.exception.code
 
-    def test_block_that_closes_a_cycle_fails_on_any_client(self) -> None:
+    def test_block_that_closes_a_cycle_fails(self) -> None:
         with self.client.lock("a"):
             rival = self.start_rival()
             self.assertEqual(self.code_of_wait(self.client), "DEADLOCK")
-            with distrilock.connect(SERVERS[0]) as third:
-                self.assertEqual(self.code_of_wait(third), "DEADLOCK")
         rival.result(TIMEOUT)
+
+    def test_blocks_without_a_client_form_a_cycle_across_their_sessions(self) -> None:
+        with mock.patch.dict(os.environ, DISTRILOCK_SERVER=SERVERS[0]), distrilock.lock("a"):
+            rival = self.start_rival()
+            with self.assertRaises(distrilock.LockError) as caught, distrilock.lock("b", wait=1):
+                pass
+            self.assertEqual(caught.exception.code, "DEADLOCK")
+        rival.result(TIMEOUT)
+
+    def test_second_client_in_one_thread_is_an_ordinary_rival(self) -> None:
+        with self.other.lock("b"):
+            self.assertEqual(self.code_of_wait(self.client), "TIMEOUT")
 
     def test_conversion_that_closes_a_cycle_fails(self) -> None:
         def nest() -> None:

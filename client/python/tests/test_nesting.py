@@ -327,17 +327,19 @@ class TaskNestingTest(unittest.IsolatedAsyncioTestCase):
     async def test_readers_with_limits_that_each_start_the_next_let_a_writer_in(self) -> None:
         tasks: List[asyncio.Task[Any]] = []
 
-        async def read() -> None:
+        async def read(entered: asyncio.Future[None]) -> None:
             async with self.client.lock("a", mode="shared", ttl=60):
+                entered.set_result(None)
                 if not tasks:
                     tasks.append(asyncio.create_task(self.enter()))
                     await asyncio.to_thread(until_waiting, self.other, "a")
                 await asyncio.sleep(0.02)
                 if not tasks[0].done():
-                    tasks.append(asyncio.create_task(read()))
-                    await asyncio.sleep(0.01)
+                    next_entered: asyncio.Future[None] = asyncio.Future()
+                    tasks.append(asyncio.create_task(read(next_entered)))
+                    await asyncio.wait([next_entered], timeout=0.5)  # Overlap with the next, unless that queues.
 
-        await read()
+        await read(asyncio.Future())
         await asyncio.wait_for(tasks[0], TIMEOUT)
         await asyncio.gather(*tasks)
 

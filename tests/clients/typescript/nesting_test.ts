@@ -477,18 +477,19 @@ test("readers with limits of their own that each start the next let a writer in"
   let writer: Promise<Lock> | undefined;
   let hasWritten = false;
   const chain = Promise.withResolvers<void>();
-  const read = (): Promise<void> =>
+  const read = (onEntered: () => void): Promise<void> =>
     client.request("a", { ...SHARED, ttl: "1m" }, async () => {
+      onEntered();
       if (hasWritten) return chain.resolve();
       if (!writer) {
         writer = client.request("a", (lock) => (hasWritten = true, lock));
         await untilWaiting(client, "a", 1);
       }
       await sleep(20);
-      read().catch(chain.reject);
-      await sleep(10);
+      // Each reader overlaps with the next, unless that has to queue.
+      await Promise.race([new Promise<void>((entered) => read(entered).catch(chain.reject)), sleep(500)]);
     });
-  await read();
+  await read(() => {});
   await within("the writer gets its turn", chain.promise);
   await writer;
 });

@@ -29,6 +29,22 @@ Deno.test("[P-195] of two lock commands that run each other's lock directly, one
   equal((await first.status).code, 0);
 });
 
+Deno.test("[I-9] a lock command that a script may have left in the background is no victim", async () => {
+  await using daemon = await startDaemon();
+  await using client = await connect(daemon.url);
+  const script = 'echo ready; read -r line; "$@" & wait';
+  const nested = commandArgv(["lock", "a", "-w", "200ms", "--", "true"]);
+  await using command = startCommand(daemon.url, ["lock", "b", "--", "sh", "-c", script, "sh", ...nested]);
+  await eventually("the command holds b", () => command.output !== "", LONG_MS);
+  const rival = client.owner("rival");
+  await rival.acquire("a");
+  const waiting = rival.acquire("b");
+  await eventually("the rival waits", async () => (await client.who("b")).waitingCount === 1);
+  await command.feed("\n");
+  await Promise.all([command.status, waiting]);
+  match(command.errors, /Cannot lock "a".*held in EX/);
+});
+
 Deno.test("[P-196] a likely deadlock is named in the log, status and explain, and nothing is aborted", async () => {
   const lines: string[] = [];
   const log = createLog({ level: "warn", clock: SYSTEM_CLOCK, write: (line) => lines.push(line) });

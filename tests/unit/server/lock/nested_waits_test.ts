@@ -54,7 +54,9 @@ Deno.test("[P-195] a cycle can pass through other sessions, a queue, an owner an
     b conv 2 EX as 3 in b1 -> -b3 DEADLOCK: b2 x a2 y`);
   runScenario(`${readers}
     b conv 2 EX as 3 in b1 ->
-    a 2 EX y in a1         -> -a2 DEADLOCK: a2 y b2 x`);
+    a 2 EX y in a1         -> -a2 DEADLOCK: a2 y b2 x
+    b cancel 3             -> -b3 CANCELLED, was waiting
+    a 3 EX y in a1         ->`);
 });
 
 Deno.test("[I-9] a cycle that can dissolve by itself has no victim", () => {
@@ -115,12 +117,18 @@ Deno.test("[P-195] a request cannot claim the lock of another subject", () => {
 });
 
 Deno.test("[P-195] a search that is too long leaves the request waiting", () => {
-  const fixture = runScenario("a 1 EX y -> +a1\n b 1 EX y ->");
+  const fixture = runScenario("a 1 EX y -> +a1");
   fixture.open("r");
-  for (let id = 1; id <= SEARCH_STEPS_MAX + 1; id++) fixture.acquire("r", id, "PR");
+  const last = SEARCH_STEPS_MAX + 2;
+  for (let id = 1; id <= last; id++) fixture.acquire("r", id, "PR");
+  // Only the last reader of x is part of the cycle.
+  fixture.acquire("r", last + 1, "EX", {
+    name: "y",
+    enclosing: [{ session: "r", lock: last, proven: true }],
+  });
   fixture.effects = [];
   fixture.acquire("a", 2, "EX", { enclosing: [{ session: "a", lock: 1, proven: true }] });
-  deepEqual([fixture.effects, fixture.table.nestedWaits.size], [[], 1]);
+  deepEqual([fixture.effects, fixture.table.nestedWaits.size], [[], 2]);
 });
 
 Deno.test("[P-196] a cycle without proof is reported once all its waits have lasted", () => {
