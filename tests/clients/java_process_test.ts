@@ -72,23 +72,25 @@ for (const [how, title] of [["return", "main returns"], ["exit", "its holder cal
   });
 }
 
-test("on SIGTERM, signals a thread inside try (lock), and releases when it has finished", async (stage) => {
-  const server = await stage.server();
-  const rival = stage.rival(server);
-  await using program = startProcess([
-    "env",
-    `DISTRILOCK_SERVER=${stage.address(server)}`,
-    ...await exitCommand("work"),
-  ]);
-  await eventually("the lock is held", () => program.output.includes("held"), 30_000);
-  program.kill("SIGTERM");
-  await eventually("the holder is signalled", () => program.output.includes("lost"));
-  await sleep(1_500);
-  equal(await rival.tryAcquire("a"), null);
-  await program.feed("");
-  await within("the JVM exits", program.status, 5_000);
-  ok(await rival.tryAcquire("a"));
-});
+for (const [how, method] of [["work", "acquire"], ["async", "acquireAsync"]] as const) {
+  test(`on SIGTERM, signals the holder of a lock from ${method}, and releases when it has finished`, async (stage) => {
+    const server = await stage.server();
+    const rival = stage.rival(server);
+    await using program = startProcess([
+      "env",
+      `DISTRILOCK_SERVER=${stage.address(server)}`,
+      ...await exitCommand(how),
+    ]);
+    await eventually("the lock is held", () => program.output.includes("held"), 30_000);
+    program.kill("SIGTERM");
+    await eventually("the holder is signalled", () => program.output.includes("lost"));
+    await sleep(1_500);
+    equal(await rival.tryAcquire("a"), null);
+    await program.feed("");
+    await within("the JVM exits", program.status, 5_000);
+    ok(await rival.tryAcquire("a"));
+  });
+}
 
 test("on SIGTERM, warns of a thread that stays inside try (lock)", async (stage) => {
   const server = await stage.server();

@@ -1,4 +1,6 @@
+import distrilock.HeldLock;
 import distrilock.LockClient;
+import distrilock.LockRequest;
 import java.io.IOException;
 import java.util.concurrent.Executors;
 
@@ -15,13 +17,19 @@ class Exit {
                 System.exit(0);
                 return null;
               });
-      default -> Executors.newSingleThreadExecutor().submit(() -> workUntilEndOfInput(client));
+      case "async" -> workInBackground(client.acquireAsync(LockRequest.of("a")).join());
+      default ->
+          Executors.newSingleThreadExecutor()
+              .submit(() -> workUntilEndOfInput(client.acquire("a")));
     }
   }
 
-  private static int workUntilEndOfInput(LockClient client)
-      throws IOException, InterruptedException {
-    try (var lock = client.acquire("a")) {
+  private static void workInBackground(HeldLock lock) {
+    Executors.newSingleThreadExecutor().submit(() -> workUntilEndOfInput(lock));
+  }
+
+  private static int workUntilEndOfInput(HeldLock lock) throws IOException {
+    try (lock) {
       lock.onLost(error -> System.out.println("lost"));
       System.out.println("held");
       return System.in.read();

@@ -14,7 +14,7 @@ final class DefaultLockClient implements LockClient {
   private static final int PRIORITY_MAX = 1_000;
 
   private final SessionPool pool;
-  private final Thread exitHook = Threads.factory("exit").newThread(this::close);
+  private final Thread exitHook = Threads.factory("exit").newThread(this::closeOnExit);
 
   DefaultLockClient(Builder options) {
     pool = new SessionPool(new Settings(options));
@@ -170,6 +170,11 @@ final class DefaultLockClient implements LockClient {
       Threads.await(closed, Session.STOP_WORK_TIMEOUT_MS + Session.RESPONSE_TIMEOUT_MS);
       unlessExiting(() -> Runtime.getRuntime().removeShutdownHook(exitHook));
     }
+  }
+
+  private void closeOnExit() {
+    pool.isExiting = true;
+    close();
   }
 
   private static void unlessExiting(Runnable changeHooks) {

@@ -459,7 +459,9 @@ final class Session {
   private void awaitWork(Moment start) {
     var hasStopped = new HashMap<Thread, Boolean>();
     for (SessionLock lock : List.copyOf(locks.values())) {
-      if (lock.thread() == null || hasStopped.computeIfAbsent(lock.thread(), Threads::hasStopped)) {
+      Thread thread = lock.thread();
+      boolean isIdle = thread == null || hasStopped.computeIfAbsent(thread, Threads::hasStopped);
+      if (isIdle && !lock.isUsedAtExit()) {
         lock.startRelease();
       }
     }
@@ -480,10 +482,12 @@ final class Session {
 
   /** Ends the session on the server or, if a thread may still use a lock, leaves it to expire. */
   private void disconnect() {
+    boolean isInUse =
+        locks.values().stream().anyMatch(lock -> lock.hasLiveThread() || lock.isUsedAtExit());
     if (connection == null) {
       pool.remove(this);
       monitor.afterUnlock(() -> disconnected.complete(null));
-    } else if (locks.values().stream().anyMatch(SessionLock::hasLiveThread)) {
+    } else if (isInUse) {
       connection.close();
     } else {
       post("bye", Map.of()); // The server responds by closing the connection.

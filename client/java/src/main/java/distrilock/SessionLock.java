@@ -41,6 +41,9 @@ final class SessionLock implements HeldLock {
   /** The thread that has acquired the lock and not yet released it, or null. */
   private Thread thread;
 
+  /** Whether the lock was acquired for no thread, and its holder has not yet released it. */
+  private boolean isUnowned;
+
   /** How many blocks of that thread are running under the lock. */
   private int blocks;
 
@@ -198,6 +201,7 @@ final class SessionLock implements HeldLock {
   /** Makes a thread the owner, for nested requests and for closing. Null means no thread. */
   void attachTo(Thread owner) {
     thread = owner;
+    isUnowned = owner == null;
     if (owner != null) {
       session.pool.nesting.add(owner, this);
     }
@@ -209,6 +213,11 @@ final class SessionLock implements HeldLock {
 
   boolean hasLiveThread() {
     return thread != null && thread.isAlive();
+  }
+
+  /** Whether an asynchronous holder may be working. It has not asked for the client to close. */
+  boolean isUsedAtExit() {
+    return isUnowned && session.pool.isExiting;
   }
 
   /** A thread that closes the client has finished with its locks, unless it is inside a block. */
@@ -417,6 +426,7 @@ final class SessionLock implements HeldLock {
       stop(State.RELEASED);
     }
     thread = null;
+    isUnowned = false;
     return sendRelease();
   }
 

@@ -29,6 +29,9 @@ final class SessionPool {
 
   private volatile CompletableFuture<?> closed;
 
+  /** Whether the shutdown hook closes the pool, so that the application may still be working. */
+  volatile boolean isExiting;
+
   SessionPool(Settings settings) {
     this.settings = settings;
     dialer = new Dialer(settings);
