@@ -156,7 +156,7 @@ func (r *jobRunner) finish(ctx context.Context, l *Lock, runErr error) error {
 		fields.Outcome = "interrupted"
 	default:
 		fields.Outcome = "failed"
-		if text := runErr.Error(); !r.job.NoCapture {
+		if text := maskCredentials(runErr.Error()); !r.job.NoCapture {
 			fields.Error = text[:min(len(text), maxJobErrorBytes)]
 		}
 	}

@@ -3,6 +3,7 @@ package distrilock
 import (
 	"regexp"
 	"strconv"
+	"strings"
 )
 
 // Users put a key where its file's path belongs, or a password into an address. These rules keep such values
@@ -34,4 +35,41 @@ func shownAddress(value string) string {
 		return strconv.Quote(value)
 	}
 	return notShown
+}
+
+const mask = "***"
+
+var (
+	urlsInText  = regexp.MustCompile("://[^\\s\"<>`]*")
+	hostAndPort = regexp.MustCompile(`^\[|^[^:]*:\d+(?:,|$)`)
+	secretParam = regexp.MustCompile(
+		`(?i)([?&;#][\w.-]*(?:pass(?:word|wd|phrase)?|pwd|secret|token|key|auth|sig(?:nature)?|credentials?)=)[^?&;#]*`)
+)
+
+// maskCredentials masks the password or token, and the secret query parameters, of every URL in text.
+func maskCredentials(text string) string {
+	return urlsInText.ReplaceAllStringFunc(text, func(urls string) string {
+		parts := strings.Split(urls, "://")
+		for i, part := range parts {
+			parts[i] = maskUserInfo(part)
+		}
+		return secretParam.ReplaceAllString(strings.Join(parts, "://"), "${1}"+mask)
+	})
+}
+
+// maskUserInfo takes a URL without its scheme.
+func maskUserInfo(url string) string {
+	authority := url
+	if end := strings.IndexAny(url, "/?#"); end >= 0 {
+		authority = url[:end]
+	}
+	at, colon := strings.LastIndex(authority, "@"), strings.Index(authority, ":")
+	if at >= 0 && (colon < 0 || colon > at) {
+		return mask + url[at:]
+	}
+	passwordEnd := strings.LastIndex(url, "@")
+	if colon < 0 || passwordEnd < 0 || (at < 0 && hostAndPort.MatchString(authority)) {
+		return url
+	}
+	return url[:colon+1] + mask + url[passwordEnd:]
 }

@@ -2,8 +2,8 @@
  * Keeps secrets out of messages. Users put a key where its file's path belongs, or a password into an
  * address, and the resulting error ends up in logs that many people can read.
  *
- * The Python, Go and Java clients have the same rules for paths and addresses.
- * `tests/conformance/vectors/paths.json` holds the examples on which all of them must agree.
+ * The Python, Go and Java clients have the same rules. `paths.json` and `credentials.json` in
+ * `tests/conformance/vectors/` hold the examples on which all of them must agree.
  *
  * @module
  */

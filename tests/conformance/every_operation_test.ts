@@ -33,6 +33,7 @@ const RULES = {
   "intruder": EVERYTHING,
   "outsider": "read,acquire,break:elsewhere/*",
   "without-read": "acquire,break,admin:*",
+  "without-read-or-monitor": "acquire,break:*",
   "without-acquire": "read,break,admin:*",
   "without-break": "read,acquire,admin:*",
   "without-monitor": "read,acquire,break:*",
@@ -134,7 +135,7 @@ interface Case<R> {
 }
 
 interface GuardedCase<R> extends Case<R> {
-  readonly permission: Permission;
+  readonly permission: Permission | "read-or-monitor";
   /** Set if the permission for any name is enough, which `outsider` has. */
   readonly isForAnyName?: true;
 }
@@ -153,7 +154,11 @@ interface Interface<R> {
   send(scene: Scene, subject: Subject, operation: string, request: R): Promise<string>;
 }
 
-function requires<R>(permission: Permission, request: R, more?: Partial<GuardedCase<R>>): GuardedCase<R> {
+function requires<R>(
+  permission: GuardedCase<R>["permission"],
+  request: R,
+  more?: Partial<GuardedCase<R>>,
+): GuardedCase<R> {
   return { permission, request, ...more };
 }
 
@@ -339,7 +344,7 @@ function guardedRoutes({ held: { session, token } }: Scene): Cases<HttpCall>["gu
     "GET /v1/overview": requires("read", { query: "name=held" }),
     "GET /v1/top": requires("read", { query: "name=held" }),
     "GET /v1/jobs": requires("read", { query: "prefix=active-job" }),
-    "GET /metrics": requires("read", {}, { isForAnyName: true }),
+    "GET /metrics": requires("read-or-monitor", {}, { isForAnyName: true }),
     "POST /v1/break": requires("break", { body: { name: "held", token, reason: "test" } }),
     "POST /v1/jobs/pause": requires("break", { query: "name=active-job" }),
     "POST /v1/jobs/resume": requires("break", { query: "name=paused-job" }),

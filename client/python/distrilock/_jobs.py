@@ -14,6 +14,7 @@ from . import _clock as clock
 from ._errors import LockError, Message, NoSessionError, ignoring, is_interrupt
 from ._lock import BaseLock
 from ._options import Duration, OnceOptions, to_fields
+from ._secrets import mask_credentials
 from ._session import Request, Session
 from ._waiting import Steps, sleep
 
@@ -117,7 +118,7 @@ class JobCall:
             return {"outcome": "interrupted"}
         if not self._capture:
             return {"outcome": "failed"}
-        text = "".join(traceback.format_exception_only(type(error), error))[:_ERROR_LENGTH_MAX]
+        text = mask_credentials("".join(traceback.format_exception_only(type(error), error)))[:_ERROR_LENGTH_MAX]
         # A message can quote a file name that is not valid UTF-8.
         return {"outcome": "failed", "error": text.encode(errors="replace").decode()}
 

@@ -13,6 +13,14 @@ _PATH_SHAPE = re.compile(r"^(?:[A-Za-z]:|~|\.\.?)?[\\/]|\.(?:pem|crt|cer|key|key
 _RANDOM_PART = re.compile(r"dlk_|[A-Za-z0-9]{24}")
 _BASE64 = re.compile(r"(?=.*[^/][A-Z])[A-Za-z0-9/]+")
 _PLAIN_ADDRESS = re.compile(r"(?:[a-z]+://)?[\w.\[-]*(?::[\d\]]{0,6})*/?", re.ASCII | re.IGNORECASE)
+_URLS = re.compile(r'://[^\s"<>`]*')
+_AUTHORITY_END = re.compile(r"[/?#]")
+_HOST_AND_PORT = re.compile(r"\[|[^:]*:\d+(?:,|$)")
+_PARAMETER = re.compile(r"([?&;#][\w.-]+=)([^?&;#]*)", re.ASCII)
+_SECRET_NAME = re.compile(
+    r"(?:pass(?:word|wd|phrase)?|pwd|secret|token|key|auth|sig(?:nature)?|credentials?)=$", re.IGNORECASE
+)
+_MASK = "***"
 
 
 def shown_path(value: str) -> str:
@@ -24,3 +32,23 @@ def shown_path(value: str) -> str:
 def shown_address(value: str) -> str:
     """Returns an invalid server address, as a message may show it."""
     return repr(value) if _PLAIN_ADDRESS.fullmatch(value) and not _RANDOM_PART.search(value) else NOT_SHOWN
+
+
+def mask_credentials(text: str) -> str:
+    """Masks the password or token, and the secret query parameters, of every URL in `text`."""
+    return _URLS.sub(lambda urls: _mask_parameters("://".join(map(_mask_user_info, urls[0].split("://")))), text)
+
+
+def _mask_user_info(url: str) -> str:
+    authority = _AUTHORITY_END.split(url, maxsplit=1)[0]
+    at, colon = authority.rfind("@"), authority.find(":")
+    if at >= 0 and (colon < 0 or colon > at):
+        return _MASK + url[at:]
+    password_end = url.rfind("@")
+    if colon < 0 or password_end < 0 or (at < 0 and _HOST_AND_PORT.match(authority)):
+        return url
+    return url[: colon + 1] + _MASK + url[password_end:]
+
+
+def _mask_parameters(urls: str) -> str:
+    return _PARAMETER.sub(lambda pair: pair[1] + _MASK if _SECRET_NAME.search(pair[1]) else pair[0], urls)

@@ -449,7 +449,7 @@ class ClientTest(unittest.TestCase):
         ran = [client.once("nightly", work, schedule="@yearly") for client in (self.client, self.other)]
         self.assertEqual((ran, work.call_count), ([True, False], 2))
         self.assertRaises(distrilock.InvalidRequestError, self.client.once, "nightly", never, schedule="daily")
-        with mock.patch.dict(os.environ, TZ="Asia/Tokyo"), self.assertWarnsRegex(RuntimeWarning, "same schedule"):
+        with mock.patch.dict(os.environ, CRON_TZ="Asia/Tokyo"), self.assertWarnsRegex(RuntimeWarning, "same schedule"):
             self.assertTrue(self.client.once("nightly", succeed, every="1h", force=True))
         [job] = self.client.jobs("nightly")
         self.assertEqual((job["status"], job["every"], job["tz"]), ("ok", 3_600_000, "Asia/Tokyo"))

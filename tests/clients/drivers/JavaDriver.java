@@ -165,7 +165,7 @@ public final class JavaDriver {
 
   private static void job(Message request) throws IOException {
     if (request.isTrue("fail")) {
-      throw new IOException("The job failed.");
+      throw new IOException("The job failed. " + request.string("reason"));
     }
   }
 

@@ -136,10 +136,10 @@ class Driver:
     async def renew(self, id, target, ttl):
         await self.held[target].renew(ttl)
 
-    async def once(self, id, name, schedule, fail=False):
+    async def once(self, id, name, schedule, fail=False, reason=""):
         async def work(lock, context):
             if fail:
-                raise RuntimeError("The job failed.")
+                raise RuntimeError(f"The job failed. {reason}")
 
         return {"ran": await self.client.once(name, work, schedule=schedule)}
 

@@ -105,9 +105,9 @@ const OPERATIONS: Record<string, (request: Request, signal: AbortSignal) => Prom
     await lease.release();
   },
   renew: ({ target, ttlMs }) => held.get(target)!.renew(ttlMs),
-  async once({ name, schedule, fail }) {
+  async once({ name, schedule, fail, reason = "" }) {
     const { ran } = await client.once(name, { schedule }, () => {
-      if (fail) throw new Error("The job failed.");
+      if (fail) throw new Error(`The job failed. ${reason}`);
     });
     return { ran };
   },

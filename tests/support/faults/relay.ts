@@ -15,6 +15,8 @@ export class Relay implements Disposable {
   #dropTrigger: string | undefined;
   #partitionTrigger: { readonly word: string; readonly onSeen: () => void } | undefined;
   #connectDelayMs = 0;
+  /** The last 64 KB that clients have sent. */
+  sent = "";
 
   private constructor(server: Server) {
     this.#server = server;
@@ -125,6 +127,7 @@ export class Relay implements Disposable {
       const timer = setTimeout(() => near.uncork(), this.#connectDelayMs);
       near.on("close", () => clearTimeout(timer));
     }
+    near.on("data", (bytes) => this.sent = (this.sent + bytes).slice(-65_536));
     const word = this.#dropTrigger;
     if (word) near.on("data", (bytes) => bytes.includes(word) && far.unpipe(near));
     const trigger = this.#partitionTrigger;

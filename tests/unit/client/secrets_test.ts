@@ -1,6 +1,7 @@
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { createHash } from "node:crypto";
 import { isPlainPath, maskCredentials } from "../../../client/protocol/secrets.ts";
+import credentials from "../../conformance/vectors/credentials.json" with { type: "json" };
 import paths from "../../conformance/vectors/paths.json" with { type: "json" };
 
 Deno.test("isPlainPath accepts paths, and refuses what can be a secret", () => {
@@ -18,19 +19,7 @@ Deno.test("isPlainPath refuses random secrets in every encoding, even with a lea
 });
 
 Deno.test("maskCredentials masks passwords, tokens and secret parameters in every URL", () => {
-  const cases = {
-    "Error('postgres://billing:pw@db:5432/app')": "Error('postgres://billing:***@db:5432/app')",
-    "redis://:pw@a,redis://:pw@b": "redis://:***@a,redis://:***@b",
-    "https://t0ken@host:8443/repo.git": "https://***@host:8443/repo.git",
-    "amqp://app:p@ss/w?r#d@host/ failed": "amqp://app:***@host/ failed",
-    "amqp://app:/pw@[::1]:5672": "amqp://app:***@[::1]:5672",
-    "http://h/?lockname=a&auth=k&Token=t#x": "http://h/?lockname=a&auth=***&Token=***#x",
-    "jdbc:sqlserver://h;user=a;password=pw;x=1": "jdbc:sqlserver://h;user=a;password=***;x=1",
-    "https://h/?next=https://a:pw@b/?X-Amz-Signature=s":
-      "https://h/?next=https://a:***@b/?X-Amz-Signature=***",
-    '{"url":"wss://h/?api_key=k","to":"a@b"}': '{"url":"wss://h/?api_key=***","to":"a@b"}',
-  };
-  for (const [text, masked] of Object.entries(cases)) {
+  for (const [text, masked] of Object.entries(credentials)) {
     equal(maskCredentials(text), masked);
     equal(maskCredentials(masked), masked);
   }

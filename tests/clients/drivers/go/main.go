@@ -204,7 +204,7 @@ func (r request) options() []distrilock.Option {
 
 func (r request) job(context.Context, distrilock.JobContext) error {
 	if r.Fail {
-		return errors.New("the job failed")
+		return errors.New("error: The job failed. " + r.Reason)
 	}
 	return nil
 }

@@ -105,7 +105,7 @@ final class JobRunner<E extends Exception> {
     } else if (failure instanceof InterruptedException) {
       fields = Json.object("outcome", "interrupted");
     } else {
-      String text = failure.toString();
+      String text = Secrets.maskCredentials(failure.toString());
       String error = text.substring(0, Math.min(text.length(), ERROR_LENGTH_MAX));
       fields = Json.object("outcome", "failed", "error", schedule.has("noCapture") ? null : error);
     }

@@ -1,0 +1,63 @@
+// What each client sends about a job: the cause of a failure without credentials, and the host's time zone.
+import { deepEqual, doesNotMatch, equal, match } from "node:assert/strict";
+import { runCommand } from "../support/daemon/command.ts";
+import masking from "../conformance/vectors/credentials.json" with { type: "json" };
+import { CLIENTS } from "./clients.ts";
+import { Stage } from "./stage.ts";
+
+const YEARLY_JOB = { name: "job", schedule: "0 0 1 1 *" };
+const ERROR = Object.keys(masking).join(" ");
+const MASKED = Object.values(masking).join(" ");
+
+/** Returns the `error` of the `finishJob` request among the lines that a client has sent. */
+function errorIn(sent: string): string {
+  return JSON.parse(sent.split("\n").find((line) => line.includes('"finishJob"'))!).error;
+}
+
+for (const client of CLIENTS) {
+  const ignore = !client.isInstalled();
+
+  Deno.test(`[I-26] [P-126] ${client.name} masks the credentials in a job's error before it sends that`, {
+    ignore,
+  }, async () => {
+    await using stage = new Stage(client);
+    const { relay, driver } = await stage.startWithRelay();
+    // The client shortens the text, which must not cut a password off from its "@".
+    const reason = `${ERROR} postgres://app:${"hunter2".repeat(400)}@db`;
+    await driver.send("once", { ...YEARLY_JOB, fail: true, reason }).fails("other");
+    equal(errorIn(relay.sent).trim().split("The job failed. ")[1], `${MASKED} postgres://app:***@db`);
+  });
+
+  Deno.test(
+    `[P-122] ${client.name} uses a job's time zone, unless CRON_TZ names one`,
+    { ignore },
+    async () => {
+      await using stage = new Stage(client);
+      const server = await stage.server();
+      const zones = [];
+      for (
+        const variables of [{ TZ: "Asia/Tokyo" }, { TZ: "Europe/Berlin" }, {
+          TZ: "UTC",
+          CRON_TZ: "Asia/Dubai",
+        }]
+      ) {
+        const driver = await stage.driverWith({ DISTRILOCK_SERVER: stage.address(server), ...variables });
+        await driver.send("once", YEARLY_JOB).succeeds();
+        zones.push((await stage.rival(server).jobs())[0]?.tz);
+      }
+      deepEqual(zones, ["Asia/Tokyo", "Asia/Tokyo", "Asia/Dubai"]);
+    },
+  );
+}
+
+Deno.test("[I-26] [P-126] the CLI masks the credentials in a job's output before it sends that", async () => {
+  await using stage = new Stage(CLIENTS[0]);
+  const { relay } = await stage.startWithRelay();
+  // The last 2,048 bytes begin inside the first password.
+  const output = `postgres://app:${"hunter2".repeat(400)}@db ${ERROR}`;
+  const args = ["once", "job", "--every=1d", "--", "sh", "-c", 'echo "$0" >&2; exit 3', output];
+  const { errors } = await runCommand(`127.0.0.1:${relay.port}`, args);
+  match(errors, /hunter2/, "the job's own output is unchanged");
+  equal(errorIn(relay.sent).trim(), `postgres://app:***@db ${MASKED}`);
+  doesNotMatch(relay.sent, /hunter2/);
+});
