@@ -51,7 +51,7 @@ export class Peers implements AsyncDisposable {
 }
 
 /** Fields that the server chooses freely, but then has to use consistently. */
-const OPAQUE_FIELDS = ["token", "session", "secret", "key", "lock"];
+const OPAQUE_FIELDS = ["token", "session", "secret", "key", "lock", "storeId"];
 /** Fields of which only the type is stable. */
 const VARYING_FIELDS = ["message", "detail", "title", "address", "by", "pausedBy"];
 
