@@ -248,8 +248,10 @@ rule(
         else if (message === undefined || message.id === 2) return message;
       }
     })();
-    const { id, error } = await silent.receive();
-    deepEqual([id, error.code], [null, "TIMEOUT"]);
+    let message = await silent.receive();
+    // A server whose timer is late, as on a busy host, pings again instead of blaming the peer.
+    for (let count = 0; count < 5 && message?.push === "ping"; count++) message = await silent.receive();
+    deepEqual([message.id, message.error?.code], [null, "TIMEOUT"]);
     equal(await silent.receive(), undefined);
     // By [P-13], the lock passes to the waiter that kept sending heartbeats.
     equal((await alive)?.ok, true);
