@@ -74,6 +74,7 @@ export class Dispatcher {
   constructor(options: DispatcherOptions) {
     this.#options = options;
     this.#table = options.sessions.store.table;
+    this.#table.nestedWaits.isDetached = (id) => options.sessions.find(id)?.state === "detached";
   }
 
   /** Throws a {@link Refusal} unless the caller may make the request. Audits the requests of operators. */

@@ -33,6 +33,8 @@ type Edges = (blocker: LockRequest) => readonly Waiter[];
 
 /** The waits that have enclosing locks. */
 export class NestedWaits {
+  /** Whether a session is in its grace period. The table does not know that, so the dispatcher sets this. */
+  isDetached: (session: SessionId) => boolean = () => false;
   readonly #sessions: ReadonlyMap<SessionId, SessionLocks>;
   readonly #waiters = new Set<Waiter>();
   /**
@@ -117,12 +119,17 @@ export class NestedWaits {
 
   /** Returns the waits that keep `blocker` in the way for as long as `newcomer` would wait. */
   #provenWaits(blocker: LockRequest, newcomer: Waiter): Waiter[] {
+    // The client of a detached session may be dead, and then its locks and waits end with its grace period.
+    // If it resumes instead, the cycle is reported as lasting.
+    if (this.isDetached(blocker.session.id)) return [];
     // A waiter that gives up first merely leaves the queue, and the others proceed.
     if (blocker.state === "waiting") return blocker.dueMs >= newcomer.dueMs ? [blocker] : [];
     // The lock ends at its maximum hold, or its holder may release it when asked to yield.
     if (blocker.command.maxHoldMs !== undefined || blocker.command.yieldNotice) return [];
     // A holder whose wait has a limit is prepared to fail, so a newcomer without one waits for that.
-    const waits = this.#waitsOf(blocker, true);
+    const waits = this.#waitsOf(blocker, true).filter((waiter) =>
+      !this.isDetached(requestOf(waiter).session.id)
+    );
     return newcomer.dueMs === Infinity ? waits.filter(({ dueMs }) => dueMs === Infinity) : waits;
   }
 

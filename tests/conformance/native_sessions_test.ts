@@ -333,3 +333,29 @@ rule(
     deepEqual([counts.locks, counts.waiters], [0, 0]);
   },
 );
+
+rule("[P-195] [P-196] a cycle through a disconnected session fails no request", async ({ connect }) => {
+  const [a, b] = [await openResumable(connect), await openResumable(connect)];
+  const nested = (id: number, name: string, { hello }: typeof a) => {
+    return { id, op: "acquire", name, enclosing: [{ session: hello.session, lock: 2, proven: true }] };
+  };
+  await a.peer.request({ id: 2, op: "acquire", name: "ka" });
+  await b.peer.request({ id: 2, op: "acquire", name: "kb" });
+  await a.peer.send(nested(3, "kb", a));
+  await a.peer.request({ id: 4, op: "ping" });
+  await a.peer[Symbol.asyncDispose]();
+  await untilDetached(await connect(), a.hello.session, 2);
+
+  // If the client of `a` is dead, "ka" becomes free at the end of its grace period.
+  equal((await b.peer.request({ ...nested(3, "ka", b), wait: 50 })).error.code, "TIMEOUT");
+  await b.peer.send(nested(4, "ka", b));
+  await b.peer.request({ id: 5, op: "ping" });
+
+  await resumeSession(connect, a.resume);
+  equal((await b.peer.request(nested(6, "ka", b))).error.code, "DEADLOCK");
+  const observer = await connect();
+  let id = 1;
+  await eventually("the cycle is reported", async () => {
+    return (await observer.request({ id: ++id, op: "status" })).cycles?.length === 1;
+  }, 15_000);
+});
