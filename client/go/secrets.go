@@ -46,8 +46,34 @@ var (
 		`(?i)([?&;#][\w.-]*(?:pass(?:word|wd|phrase)?|pwd|secret|token|key|auth|sig(?:nature)?|credentials?)=)[^?&;#]*`)
 )
 
-// maskCredentials masks the password or token, and the secret query parameters, of every URL in text.
+const (
+	assignedName = `(?:password|passwd|pwd|secret|token|api[_-]?key)=`
+	quotedValue  = `"(?:[^"\\\n]|\\.)*"?|'(?:[^'\\\n]|\\.)*'?|\\"[^"\n]*"?|\{[^}\n]*\}?`
+)
+
+var (
+	mysqlPassword    = regexp.MustCompile(`:[^\s"]*(@(?:tcp[46]?|unix)\()`)
+	prefixedSecret   = regexp.MustCompile(`(?i)(\bbearer +|dlk_)[\w.~+/=-]*[\w~+/=-]`)
+	secretAssignment = regexp.MustCompile(`(?i)[?&#][\w.-]*` + assignedName + `(?:` + quotedValue + `|[^\s;"'&#]+)|` +
+		assignedName + `(?:` + quotedValue + `|[^\s;"']+)`)
+	fencingToken = regexp.MustCompile(`(?i)^[?&#]?[\w.-]*token=\d+[.,:)\]}]*$`)
+)
+
+// maskCredentials masks the credentials in URLs, connection strings and assignments, bearer tokens and access keys.
 func maskCredentials(text string) string {
+	text = mysqlPassword.ReplaceAllString(maskURLs(text), ":"+mask+"${1}")
+	text = prefixedSecret.ReplaceAllString(text, "${1}"+mask)
+	return secretAssignment.ReplaceAllStringFunc(text, maskAssignment)
+}
+
+func maskAssignment(assignment string) string {
+	if fencingToken.MatchString(assignment) {
+		return assignment
+	}
+	return assignment[:strings.Index(assignment, "=")+1] + mask
+}
+
+func maskURLs(text string) string {
 	return urlsInText.ReplaceAllStringFunc(text, func(urls string) string {
 		parts := strings.Split(urls, "://")
 		for i, part := range parts {

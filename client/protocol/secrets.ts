@@ -58,19 +58,50 @@ const URLS = /:\/\/[^\s"<>`]*/g;
 const PARAMETER = /([?&;#][\w.-]+=)([^?&;#]*)/g;
 const SECRET_NAME = /(?:pass(?:word|wd|phrase)?|pwd|secret|token|key|auth|sig(?:nature)?|credentials?)=$/i;
 
+/** The second branch consumes a word without an address, which would otherwise be scanned from each colon. */
+const MYSQL_PASSWORD = /:(?:[^\s"]*(@(?:tcp[46]?|unix)\()|[^\s"]*)/g;
+/** An HTTP bearer token (RFC 6750), or one of our access keys. */
+const PREFIXED_SECRET = /(\bbearer +|dlk_)[\w.~+/=-]*[\w~+/=-]/gi;
+
+const ASSIGNED_NAME = "(?:password|passwd|pwd|secret|token|api[_-]?key)=";
+/** In quotes, escaped quotes or ODBC's braces. The end is optional, because the text may be truncated. */
+const QUOTED = String.raw`"(?:[^"\\\n]|\\.)*"?|'(?:[^'\\\n]|\\.)*'?|\\"[^"\n]*"?|\{[^}\n]*\}?`;
+/** Only in a query do `&` and `#` end a value. Elsewhere they can be part of a password. */
+const ASSIGNMENT = new RegExp(
+  String.raw`[?&#][\w.-]*${ASSIGNED_NAME}(?:${QUOTED}|[^\s;"'&#]+)|${ASSIGNED_NAME}(?:${QUOTED}|[^\s;"']+)`,
+  "gi",
+);
+/** Our fencing tokens are no secret, and explain many failures. */
+const FENCING_TOKEN = /^[?&#]?[\w.-]*token=\d+[.,:)\]}]*$/i;
+
 /**
- * Masks the credentials of every URL in `text`: the password, or a user name that has no password and may
- * therefore be a token, and query parameters such as `password`, `api_key` and `auth`. Takes linear time.
+ * Masks the credentials in `text`, in linear time:
+ *
+ * - In a URL, the password, a user name that has no password and may therefore be a token, and query
+ *   parameters such as `password`, `api_key` and `auth`.
+ * - The value in `NAME=VALUE`, if the name ends in `password`, `passwd`, `pwd`, `secret`, `token` or
+ *   `api_key`. A numeric token stays readable.
+ * - The password in Go's MySQL form `USER:PASSWORD@tcp(HOST)`, a bearer token, and our access keys.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
  *
  * equal(maskCredentials("at postgres://app:hunter2@db/app"), "at postgres://app:***@db/app");
  * equal(maskCredentials("https://t0ken@host/?a=1&api_key=k"), "https://***@host/?a=1&api_key=***");
+ * equal(maskCredentials("PGPASSWORD=hunter2 token=17"), "PGPASSWORD=*** token=17");
  * ```
  */
 export function maskCredentials(text: string): string {
-  return text.replace(URLS, (urls) => maskParameters(urls.split("://").map(maskUserInfo).join("://")));
+  return text
+    .replace(URLS, (urls) => maskParameters(urls.split("://").map(maskUserInfo).join("://")))
+    .replace(MYSQL_PASSWORD, (word, address?: string) => address ? `:${MASK}${address}` : word)
+    .replace(PREFIXED_SECRET, `$1${MASK}`)
+    .replace(ASSIGNMENT, maskAssignment);
+}
+
+function maskAssignment(assignment: string): string {
+  if (FENCING_TOKEN.test(assignment)) return assignment;
+  return assignment.slice(0, assignment.indexOf("=") + 1) + MASK;
 }
 
 /** Takes a URL without its scheme. */

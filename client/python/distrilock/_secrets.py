@@ -20,6 +20,15 @@ _PARAMETER = re.compile(r"([?&;#][\w.-]+=)([^?&;#]*)", re.ASCII)
 _SECRET_NAME = re.compile(
     r"(?:pass(?:word|wd|phrase)?|pwd|secret|token|key|auth|sig(?:nature)?|credentials?)=$", re.IGNORECASE
 )
+_MYSQL_PASSWORD = re.compile(r':(?:[^\s"]*(@(?:tcp[46]?|unix)\()|[^\s"]*)')
+_PREFIXED_SECRET = re.compile(r"(\bbearer +|dlk_)[\w.~+/=-]*[\w~+/=-]", re.ASCII | re.IGNORECASE)
+_ASSIGNED_NAME = r"(?:password|passwd|pwd|secret|token|api[_-]?key)="
+_QUOTED = r""""(?:[^"\\\n]|\\.)*"?|'(?:[^'\\\n]|\\.)*'?|\\"[^"\n]*"?|\{[^}\n]*\}?"""
+_ASSIGNMENT = re.compile(
+    rf"""[?&#][\w.-]*{_ASSIGNED_NAME}(?:{_QUOTED}|[^\s;"'&#]+)|{_ASSIGNED_NAME}(?:{_QUOTED}|[^\s;"']+)""",
+    re.ASCII | re.IGNORECASE,
+)
+_FENCING_TOKEN = re.compile(r"[?&#]?[\w.-]*token=\d+[.,:)\]}]*", re.ASCII | re.IGNORECASE)
 _MASK = "***"
 
 
@@ -35,8 +44,17 @@ def shown_address(value: str) -> str:
 
 
 def mask_credentials(text: str) -> str:
-    """Masks the password or token, and the secret query parameters, of every URL in `text`."""
-    return _URLS.sub(lambda urls: _mask_parameters("://".join(map(_mask_user_info, urls[0].split("://")))), text)
+    """Masks the credentials in URLs, connection strings and assignments, bearer tokens and access keys."""
+    text = _URLS.sub(lambda urls: _mask_parameters("://".join(map(_mask_user_info, urls[0].split("://")))), text)
+    text = _MYSQL_PASSWORD.sub(lambda word: f":{_MASK}{word[1]}" if word[1] else word[0], text)
+    text = _PREFIXED_SECRET.sub(lambda secret: secret[1] + _MASK, text)
+    return _ASSIGNMENT.sub(lambda assignment: _mask_assignment(assignment[0]), text)
+
+
+def _mask_assignment(assignment: str) -> str:
+    if _FENCING_TOKEN.fullmatch(assignment):
+        return assignment
+    return assignment[: assignment.index("=") + 1] + _MASK
 
 
 def _mask_user_info(url: str) -> str:

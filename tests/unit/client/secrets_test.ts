@@ -18,7 +18,7 @@ Deno.test("isPlainPath refuses random secrets in every encoding, even with a lea
   }
 });
 
-Deno.test("maskCredentials masks passwords, tokens and secret parameters in every URL", () => {
+Deno.test("maskCredentials masks passwords, tokens and secret parameters, in URLs and outside", () => {
   for (const [text, masked] of Object.entries(credentials)) {
     equal(maskCredentials(text), masked);
     equal(maskCredentials(masked), masked);
@@ -31,9 +31,12 @@ Deno.test("maskCredentials leaves text without credentials alone", () => {
 });
 
 Deno.test("maskCredentials takes linear time", () => {
-  for (const piece of ["a", "://", ":", "@", "?", "?a", "&key=", "1", ":1", "pass"]) {
+  const ofUrls = ["a", "://", ":", "@", "?", "?a", "&key=", "1", ":1", "pass"];
+  for (const piece of [...ofUrls, "pwd=", "pwd='", "pwd={", "\\", ":@tcp", "Bearer ", " ", "dlk_"]) {
     const startMs = performance.now();
-    maskCredentials(`x://h?${piece.repeat(200_000)}=`);
+    for (const start of ["x://h?", "token=", 'token="', "Bearer"]) {
+      maskCredentials(`${start}${piece.repeat(200_000)}=`);
+    }
     // Quadratic time would be minutes.
     ok(performance.now() - startMs < 5_000, piece);
   }

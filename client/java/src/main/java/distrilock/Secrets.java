@@ -1,6 +1,7 @@
 package distrilock;
 
 import java.util.Arrays;
+import java.util.function.UnaryOperator;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import java.util.stream.Collectors;
@@ -29,6 +30,22 @@ final class Secrets {
       Pattern.compile(
           "(?i)([?&;#][\\w.-]*(?:pass(?:word|wd|phrase)?|pwd|secret|token|key|auth|sig(?:nature)?"
               + "|credentials?)=)[^?&;#]*");
+  private static final Pattern MYSQL_PASSWORD =
+      Pattern.compile(":(?:[^\\s\"]*(@(?:tcp[46]?|unix)\\()|[^\\s\"]*)");
+  private static final Pattern PREFIXED_SECRET =
+      Pattern.compile("(?i)(\\bbearer +|dlk_)[\\w.~+/=-]*[\\w~+/=-]");
+  private static final String ASSIGNED_NAME = "(?:password|passwd|pwd|secret|token|api[_-]?key)=";
+
+  /** The groups are possessive, because a greedy group overflows the stack on a long value. */
+  private static final String QUOTED =
+      "\"(?:[^\"\\\\\\n]|\\\\.)*+\"?|'(?:[^'\\\\\\n]|\\\\.)*+'?|\\\\\"[^\"\\n]*\"?|\\{[^}\\n]*\\}?";
+
+  private static final Pattern ASSIGNMENT =
+      Pattern.compile(
+          "(?i)[?&#][\\w.-]*%1$s(?:%2$s|[^\\s;\"'&#]+)|%1$s(?:%2$s|[^\\s;\"']+)"
+              .formatted(ASSIGNED_NAME, QUOTED));
+  private static final Pattern FENCING_TOKEN =
+      Pattern.compile("(?i)[?&#]?[\\w.-]*token=\\d+[.,:)\\]}]*");
 
   private Secrets() {}
 
@@ -46,9 +63,28 @@ final class Secrets {
     return isPlain ? '"' + value + '"' : NOT_SHOWN;
   }
 
-  /** Masks the password or token, and the secret query parameters, of every URL in a text. */
+  /** Masks the credentials in URLs, connection strings and assignments, and tokens and keys. */
   static String maskCredentials(String text) {
-    return URLS.matcher(text).replaceAll(urls -> Matcher.quoteReplacement(maskUrls(urls.group())));
+    String masked = replace(URLS, text, Secrets::maskUrls);
+    masked =
+        MYSQL_PASSWORD
+            .matcher(masked)
+            .replaceAll(word -> word.group(1) == null ? "$0" : ":" + MASK + "$1");
+    masked = PREFIXED_SECRET.matcher(masked).replaceAll("$1" + MASK);
+    return replace(ASSIGNMENT, masked, Secrets::maskAssignment);
+  }
+
+  private static String replace(Pattern pattern, String text, UnaryOperator<String> mask) {
+    return pattern
+        .matcher(text)
+        .replaceAll(found -> Matcher.quoteReplacement(mask.apply(found.group())));
+  }
+
+  private static String maskAssignment(String assignment) {
+    if (FENCING_TOKEN.matcher(assignment).matches()) {
+      return assignment;
+    }
+    return assignment.substring(0, assignment.indexOf('=') + 1) + MASK;
   }
 
   private static String maskUrls(String urls) {
