@@ -4,6 +4,7 @@
  * @module
  */
 import { LockError } from "../typescript/errors.ts";
+import { maskCredentials } from "../protocol/secrets.ts";
 import { SOFTWARE_VERSION } from "../protocol/version.ts";
 import {
   closestMatch,
@@ -59,16 +60,26 @@ export async function run(
   } catch (error) {
     if (error instanceof UsageError) {
       printMessage(
-        `${error.message}\ndistrilock: See "distrilock ${command === undefined ? "" : `${name} `}--help".`,
+        `${maskArguments(error.message)}\ndistrilock: See "distrilock ${
+          command === undefined ? "" : `${name} `
+        }--help".`,
       );
       return EXIT_CODES.usage;
     }
     if (!(error instanceof LockError)) throw error;
-    printMessage(describe(error));
+    printMessage(maskCredentials(describe(error)));
     return EXIT_CODE_BY_ERROR[error.code];
   } finally {
     await flushMessages();
   }
+}
+
+/** A quoted `USER:PASSWORD@HOST`. Without a scheme, that is only recognizable as a whole argument. */
+const QUOTED_USER_INFO = /("[^\s":/]*:)(?!\/\/)[^\s"]*@/g;
+
+/** Masks the secrets in a message that may quote an argument or a variable (I-26). */
+function maskArguments(message: string): string {
+  return maskCredentials(message).replace(QUOTED_USER_INFO, "$1***@");
 }
 
 /** Handles a request for the version or for help. Returns false for any other argument. */

@@ -13,6 +13,7 @@ import { EXIT_CODES, ParsedArgs } from "../../client/cli/command.ts";
 import { durationText } from "../../client/protocol/duration.ts";
 import { printData, printMessage } from "../../client/cli/output.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
+import { maskCredentials } from "../../client/protocol/secrets.ts";
 import { errnoName } from "../../ffi/errno.ts";
 import { Libc, LibcUnavailableError, unixAddress } from "../../ffi/libc.ts";
 import { SYSTEM_CLOCK } from "../runtime/clock.ts";
@@ -204,7 +205,7 @@ async function reportStartErrors(start: () => Promise<number>): Promise<number> 
     return await start();
   } catch (error) {
     if (!isStartError(error)) throw error;
-    printMessage(error.message);
+    printMessage(maskCredentials(error.message));
     return EXIT_CODES.unreachable;
   }
 }

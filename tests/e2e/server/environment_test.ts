@@ -3,7 +3,7 @@ import { deepEqual, equal, match, ok, throws } from "node:assert/strict";
 import { globSync } from "node:fs";
 import { readConfig } from "../../../server/config/config.ts";
 import { checkEnvironment } from "../../../server/config/environment.ts";
-import { startCommand } from "../../support/daemon/command.ts";
+import { runCommand, startCommand } from "../../support/daemon/command.ts";
 import { temporaryDirectory } from "../../support/daemon/daemon.ts";
 import { eventually } from "../../support/eventually.ts";
 
@@ -119,10 +119,33 @@ Deno.test("[I-26] no startup error repeats a secret that stands where a path or 
     [{ ...etcd, DISTRILOCK_ETCD_PASSWORD_FILE: SECRET }, /ETCD_PASSWORD_FILE/],
     [{ DISTRILOCK_ETCD: `https://root:${SECRET}@127.0.0.1:1` }, /"https:\/\/root:\*\*\*@127.0.0.1:1"/],
     [{ DISTRILOCK_ETCD_MANAGED: `root:${SECRET}@127.0.0.1:1` }, /DISTRILOCK_ETCD_MANAGED/],
+    [{ DISTRILOCK_ETCD: `host=db password=${SECRET}` }, /"host=db password=\*\*\*"/],
+    [{ DISTRILOCK_LOG_LEVEL: `dlk_${SECRET}` }, /"dlk_\*\*\*"/],
     [{ DISTRILOCK_DIRECTORY: DATABASE }, /DISTRILOCK_DIRECTORY: expected a path/],
     [{ DISTRILOCK_CONFIG: `{"apiKey": "${SECRET}"}` }, /DISTRILOCK_CONFIG/],
     [{ DISTRILOCK_CONFIG: config }, /config\.json.* not valid JSON/],
     [{ DISTRILOCK_API_KEY: `${SECRET}\n` }, /DISTRILOCK_API_KEY/],
   ];
   for (const [environment, expected] of cases) match(await outcomeOf(environment), expected);
+});
+
+Deno.test("[I-26] no usage error repeats a secret that stands where an argument belongs", async () => {
+  const commands = [
+    ["doctor", DATABASE],
+    ["serve", DATABASE],
+    ["serve", `--address=dlk_${SECRET}`],
+    ["status", `distrilock://app:${SECRET}@127.0.0.1:1`],
+    ["status", `app:${SECRET}@127.0.0.1:1`],
+    ["release", "x", `dlk_${SECRET}`],
+    ["lock", "x", `--wait=host=db password="a ${SECRET}"`, "--", "true"],
+    ["help", DATABASE],
+    [DATABASE],
+  ];
+  const leaks = [];
+  for (const args of commands) {
+    const { errors } = await runCommand("127.0.0.1:1", args);
+    match(errors, /--help/);
+    if (errors.includes(SECRET)) leaks.push(errors);
+  }
+  deepEqual(leaks, []);
 });
