@@ -471,13 +471,24 @@ final class Session {
       monitor.schedule(STOP_WORK_POLL_MS, () -> awaitWork(start));
       return;
     }
-    if (!inUse.isEmpty()) {
-      String warning =
-          "The client was closed while these locks were in use, so they are left to expire: "
-              + inUse.stream().limit(10).map(SessionLock::name).toList();
-      monitor.afterUnlock(() -> Threads.warn(warning, null));
+    if (inUse.isEmpty()) {
+      disconnect();
+      return;
     }
-    disconnect();
+    List<String> names = inUse.stream().limit(10).map(SessionLock::name).toList();
+    monitor.afterUnlock(() -> warnAndDisconnect(names));
+  }
+
+  /** Warns first, because the disconnect ends the shutdown hook, and then the JVM halts. */
+  private void warnAndDisconnect(List<String> names) {
+    try {
+      Threads.warn(
+          "The client was closed while these locks were in use, so they are left to expire: "
+              + names,
+          null);
+    } finally {
+      monitor.run(this::disconnect);
+    }
   }
 
   /** Ends the session on the server or, if a thread may still use a lock, leaves it to expire. */
