@@ -6,7 +6,7 @@
  */
 import { UsageError } from "../../client/cli/command.ts";
 import type { Config } from "./config.ts";
-import { isLoopback, LIMIT_OPTIONS, OPTIONS, variableOf } from "./options.ts";
+import { flagOf, isLoopback, LIMIT_OPTIONS, type Option, OPTIONS, variableOf } from "./options.ts";
 
 /** Environment variables by name. */
 export type Variables = Readonly<Record<string, string | undefined>>;
@@ -14,6 +14,11 @@ export type Variables = Readonly<Record<string, string | undefined>>;
 const OPTION_VARIABLES = [...Object.keys({ ...OPTIONS, ...LIMIT_OPTIONS }), "config"].map(variableOf);
 /** Without a value, each of these leaves the server on a directory that nobody has chosen. */
 const STORE_VARIABLES = ["postgres", "etcd", "etcdManaged", "config"].map(variableOf);
+/** The options that only one store reads, each with the option that selects that store. */
+const STORE_OPTIONS = (["etcd", "postgres"] as const).flatMap((store) => {
+  const keys = Object.keys(OPTIONS) as (keyof typeof OPTIONS)[];
+  return keys.filter((key) => key.startsWith(store)).map((key) => [key, store] as const);
+});
 /** The variables in which platforms and libpq name a database. */
 const DATABASE_VARIABLES = ["DATABASE_URL", "PGHOST"];
 
@@ -38,15 +43,13 @@ const SERVICE_LINK = /^(?:tcp|udp|sctp):\/\//;
 /**
  * Checks the variables that `config` has ignored. No message repeats a value.
  *
- * @throws {UsageError} for a misspelt variable, an empty one that selects the store, or a database that a
- * reachable server would ignore.
+ * @throws {UsageError} for a misspelt variable, an empty one that selects the store, or a database or a
+ * store's option that a reachable server would ignore.
  */
 export function checkEnvironment(config: Config, variables: Variables): void {
   for (const [name, value = ""] of Object.entries(variables)) {
     if (!OUR_PREFIX.test(name) || OPTION_VARIABLES.includes(name) || isForOthers(name, value)) continue;
-    const closest = closestOption(name);
-    const advice = closest ? `Rename it to ${closest}` : 'See "distrilock serve --help-all" for the options';
-    throw new UsageError(`Unknown environment variable ${name}. ${advice}, or unset it.`);
+    throw new UsageError(`Unknown environment variable ${name}. ${adviceFor(name)}`);
   }
   const empty = selectingVariables(config).find((name) => variables[name] === "");
   if (empty) {
@@ -56,11 +59,28 @@ export function checkEnvironment(config: Config, variables: Variables): void {
     );
   }
   const isReachable = [config.address, config.httpAddress].some((listen) => listen && !isLoopback(listen));
-  const database = config.hasDefaultDirectory && isReachable ? databaseVariable(variables) : undefined;
+  if (config.hasDefaultDirectory && isReachable) checkNoStoreIsMeant(config, variables);
+}
+
+function checkNoStoreIsMeant(config: Config, variables: Variables): void {
+  const database = databaseVariable(variables);
   if (database) {
     throw new UsageError(
       `The environment variable ${database} names a database, but this server would keep its locks in a ` +
         "directory of its own. To use the database, set DISTRILOCK_POSTGRES. To run a single server, pass --directory.",
+    );
+  }
+  for (const [key, store] of STORE_OPTIONS) {
+    const { form, initial }: Option<unknown> = OPTIONS[key];
+    const isDefault = config[key] === (initial === undefined ? null : form.parse(initial));
+    const variable = variableOf(key);
+    if (isDefault && !variables[variable]) continue;
+    throw new UsageError(
+      `${
+        variables[variable] ? variable : flagOf(key)
+      } applies only to ${store}, but this server would keep ` +
+        `its locks in a directory of its own. To use ${store}, set ${variableOf(store)}. ` +
+        "To run a single server, pass --directory.",
     );
   }
 }
@@ -89,9 +109,15 @@ function databaseVariable(variables: Variables): string | undefined {
   );
 }
 
-/** Returns the longest option whose variable starts the name, as in `DISTRILOCK_POSTGRES_URL`. */
-function closestOption(name: string): string | undefined {
+/** Says what to do about an unknown variable. */
+function adviceFor(name: string): string {
   const normalized = name.replace(OUR_PREFIX, "DISTRILOCK_").replace(/[-.]/g, "_").toUpperCase();
-  return OPTION_VARIABLES.filter((option) => normalized.startsWith(option))
-    .sort((one, other) => other.length - one.length)[0];
+  if (OPTION_VARIABLES.includes(`${normalized}_FILE`)) {
+    return `Set ${normalized}_FILE to the path of a file that contains the value, and unset ${name}.`;
+  }
+  // The longest option whose variable starts the name, as in DISTRILOCK_POSTGRES_URL.
+  const [closest] = OPTION_VARIABLES.filter((option) => normalized.startsWith(option))
+    .sort((one, other) => other.length - one.length);
+  if (closest) return `Rename it to ${closest}, or unset it.`;
+  return 'See "distrilock serve --help-all" for the options, or unset it.';
 }

@@ -68,6 +68,25 @@ Deno.test("[I-25] an empty, unknown or ignored variable is refused", () => {
   }
 });
 
+Deno.test("[I-25] an option of a store that is not selected is refused on a public listener", () => {
+  const variables = { ETCD_PREFIX: "distrilock/", ETCD_CA: "/ca.pem", POSTGRES_LOSSLESS_FAILOVER: "false" };
+  for (const [name, value] of Object.entries(variables)) {
+    const environment = { [`DISTRILOCK_${name}`]: value };
+    const store = name.split("_")[0];
+    throws(() => check(environment, PUBLIC), new RegExp(`DISTRILOCK_${name} .* set DISTRILOCK_${store}\\.`));
+    check(environment);
+    check(environment, [...PUBLIC, "--directory=/data"]);
+  }
+  throws(() => check({}, [...PUBLIC, "--etcd-prefix=prod/"]), /--etcd-prefix applies only to etcd/);
+  check({ DISTRILOCK_ETCD_PREFIX: "" }, PUBLIC);
+});
+
+Deno.test("[I-25] a password in a variable is pointed to the variable for its file", () => {
+  for (const name of ["DISTRILOCK_POSTGRES_PASSWORD", "DISTRILOCK_ETCD_PASSWORD"]) {
+    throws(() => check({ [name]: SECRET }), new RegExp(`Set ${name}_FILE to the path of a file`));
+  }
+});
+
 Deno.test("[I-25] variables that cannot change the store are harmless", () => {
   check({ DATABASE_URL: DATABASE }, [...PUBLIC, "--directory=/data"]);
   check({ DATABASE_URL: DATABASE, DISTRILOCK_DIRECTORY: "/data" }, PUBLIC);
