@@ -55,6 +55,8 @@ export type ClientOptions =
     readonly queryOnly?: boolean;
     /** See {@link reportIfSlow}. */
     readonly isQuiet?: boolean;
+    /** Compares the stores of all servers even if the command is `queryOnly`. */
+    readonly comparesStores?: boolean;
   };
 
 /** Like {@link withClient}, but takes parsed server settings and explicit client options. */
@@ -72,12 +74,12 @@ export async function withClientOf<T>(
 }
 
 /**
- * Connects and identifies this process by user name, host and pid. Unless the command is `queryOnly`, rejects
- * with `STORE_MISMATCH` if two of the servers have different stores.
+ * Connects and identifies this process by user name, host and pid. Rejects with `STORE_MISMATCH` if two of
+ * the servers have different stores, unless the command is `queryOnly` without `comparesStores`.
  */
 export async function connectTo(
   { addresses, accessKey, ca, connectTimeoutMs }: Servers,
-  { queryOnly, isQuiet, ...options }: ClientOptions,
+  { queryOnly, isQuiet, comparesStores, ...options }: ClientOptions,
 ): Promise<ConnectedClient> {
   const host = hostname();
   // The user name shows waiters whom to contact about a lock.
@@ -95,7 +97,7 @@ export async function connectTo(
     ...options,
     connectTimeout: connectTimeoutMs ?? options.connectTimeout ?? LOCK_CONNECT_TIMEOUT_MS,
   }, { queryOnly: queryOnly || undefined, omitsAdvice: true });
-  const isSurveyed = addresses.length > 1 && !queryOnly;
+  const isSurveyed = addresses.length > 1 && (!queryOnly || comparesStores);
   const survey = new StoreSurvey(isSurveyed ? addresses : [], { client: profile, accessKey, ca });
   try {
     const client = await (options.reconnect ? reportIfSlow(connecting, { addresses, isQuiet }) : connecting);

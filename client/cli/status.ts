@@ -6,12 +6,13 @@
 import type { EtcdMemberHealth, Health, PostgresHealth, ServerStatus } from "../protocol/messages.ts";
 import { EXIT_CODES, type ParsedArgs } from "./command.ts";
 import { age, describeCycle, layOut, printResult, table, type TableOptions } from "./output.ts";
-import { withClient } from "./session.ts";
+import { QUERY_DEFAULTS, readServers, withClientOf } from "./session.ts";
 
 /** Shows the status of the daemon and the health of its cluster. */
 export async function status(args: ParsedArgs): Promise<number> {
-  const [found, health] = await withClient(
-    args,
+  const [found, health] = await withClientOf(
+    readServers(args),
+    { ...QUERY_DEFAULTS, comparesStores: true },
     ({ administrator }) => Promise.all([administrator.status(), administrator.health()]),
   );
   await printResult(args, { ...found, health }, (options) => {

@@ -195,3 +195,16 @@ Deno.test("[smoke:stores] CLI: runs no command if its servers do not share a sto
     frozen.kill("SIGCONT");
   }
 });
+
+Deno.test("[I-25] CLI: status fails if its servers do not share a store", async () => {
+  await using stage = new Stage(TYPESCRIPT);
+  await using other = new Stage(TYPESCRIPT);
+  const [first, second] = await Promise.all([stage.server(), other.server()]);
+  for (const args of [["status"], ["status", "--check"]]) {
+    const { code, errors } = await runCommand([first, second].map(stage.address).join(), args);
+    equal(code, 69);
+    match(errors, MISMATCH);
+  }
+  const shared = [first, unusedPorts(), await stage.server()].map(stage.address).join();
+  equal((await runCommand(shared, ["status"])).code, 0);
+});
