@@ -7,7 +7,6 @@
  */
 import { Buffer } from "node:buffer";
 import { LineFrames } from "../../client/protocol/frames.ts";
-import { connectToHost } from "../../client/typescript/transport/resolver.ts";
 import {
   PENDING_LOOKUPS,
   type Transport,
@@ -21,11 +20,9 @@ import {
   closeQuietly,
   isDisconnect,
   LINGER_MS,
-  mayUseUnixSocket,
   PrefixedSocket,
   READ_BYTES,
   type Socket,
-  unixSocket,
 } from "../net/socket.ts";
 import type { HostSpeed } from "../observe/host_condition.ts";
 import { assert } from "../runtime/assert.ts";
@@ -33,6 +30,7 @@ import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
 import { randomString } from "../runtime/random_string.ts";
 import type { ActiveDaemon } from "../store/election.ts";
+import { dial } from "./dial.ts";
 import {
   type ActiveStatus,
   type CallNotice,
@@ -266,32 +264,8 @@ export class Forwarder {
     }
   }
 
-  async #dial(hello: Hello, timeoutMs: number): Promise<Socket> {
-    const controller = new AbortController();
-    const abort = () => {
-      const from = PENDING_LOOKUPS.has(this.active.host) ? " from DNS" : "";
-      controller.abort(new Deno.errors.TimedOut(`no response${from} within ${Math.round(timeoutMs)} ms`));
-    };
-    const timer = setTimeout(abort, timeoutMs);
-    const { signal } = controller;
-    this.#closed.signal.addEventListener("abort", abort, { signal });
-    let socket: Socket | undefined;
-    try {
-      socket = await connectUnix(this.active) ?? await connectTcp(this.active, signal);
-      signal.throwIfAborted();
-      // The write includes the TLS handshake, which a frozen daemon never completes.
-      const aborted = new Promise((_, reject) =>
-        signal.addEventListener("abort", () => reject(signal.reason))
-      );
-      await Promise.race([writeJson(socket, hello), aborted]);
-      return socket;
-    } catch (error) {
-      if (socket) closeQuietly(socket);
-      throw error;
-    } finally {
-      clearTimeout(timer);
-      this.#closed.signal.removeEventListener("abort", abort);
-    }
+  #dial(hello: Hello, timeoutMs: number): Promise<Socket> {
+    return dial(this.active, hello, timeoutMs, this.#closed.signal);
   }
 
   #logUnreachable(error: unknown): void {
@@ -312,30 +286,6 @@ export class Forwarder {
     return PENDING_LOOKUPS.has(active.host) || cause?.syscall === "getaddrinfo"
       ? "Check its --peer-address and this host's name servers."
       : "If it is running, check its --peer-address and the firewall.";
-  }
-}
-
-/**
- * Resolves to undefined if the active daemon has no Unix socket that this daemon can use, for example because
- * its path is too long.
- */
-async function connectUnix({ socket: path }: ActiveDaemon): Promise<Socket | undefined> {
-  if (path === undefined || !mayUseUnixSocket(path)) return undefined;
-  return await Deno.connect({ transport: "unix", path }).then(unixSocket, () => undefined);
-}
-
-async function connectTcp({ host, port, tls }: ActiveDaemon, signal: AbortSignal): Promise<Socket> {
-  const tcp = await connectToHost(
-    host,
-    signal,
-    (hostname, signal) => Deno.connect({ hostname, port, signal }),
-  );
-  try {
-    tcp.setNoDelay(true);
-    return tls ? await Deno.startTls(tcp, { hostname: tls.hostname, caCerts: [tls.certificate] }) : tcp;
-  } catch (error) {
-    closeQuietly(tcp);
-    throw error;
   }
 }
 

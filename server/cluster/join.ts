@@ -10,6 +10,8 @@ import type { ServiceContext } from "../service.ts";
 import type { KvCalls } from "../store/kv/calls.ts";
 import { KvElection, type KvElectionOptions } from "../store/kv/election.ts";
 import type { Keys } from "../store/kv/keys.ts";
+import { newDaemonId } from "../store/election.ts";
+import { exchangeReports } from "./dial.ts";
 import type { HostMonitor } from "./host_monitor.ts";
 import { ClusterNode, type NodeOptions, stepDownMsOf } from "./node.ts";
 
@@ -51,7 +53,9 @@ export async function joinThrough(
   const tls = usesTls ? (await import("../net/certificates.ts")).createPeerCertificate() : undefined;
   const stepDownMs = stepDownMsOf(limits.clusterValidityMs);
   const roundTripMs = () => monitor?.roundTripMs ?? 0;
-  const election = new KvElection({ ...connection, clock, limits, log, stepDownMs, roundTripMs });
+  const id = newDaemonId();
+  const peers = { daemon: id, name: context.serverName, exchange: exchangeReports };
+  const election = new KvElection({ ...connection, ...peers, clock, limits, log, stepDownMs, roundTripMs });
   for (const resource of [...resources, monitor]) election.resources.use(resource);
-  return await ClusterNode.start(context, { election, peer, tls, monitor, readDatabase });
+  return await ClusterNode.start(context, { election, id, peer, tls, monitor, readDatabase });
 }

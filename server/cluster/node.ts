@@ -29,6 +29,7 @@ import type { QueryStandbys } from "../history/queries.ts";
 import { Listener } from "../net/listener.ts";
 import {
   closeQuietly,
+  isDisconnect,
   LINGER_MS,
   mayUseUnixSocket,
   PrefixedSocket,
@@ -55,6 +56,7 @@ import {
   type Election,
   LINK,
   linkMismatch,
+  newDaemonId,
   type Term,
   TERM_BYTES,
 } from "../store/election.ts";
@@ -65,10 +67,9 @@ import type { HostMonitor } from "./host_monitor.ts";
 import { Proxies } from "./proxy.ts";
 import { Standbys } from "./standbys.ts";
 import { TakeoverBackoff } from "./takeover_backoff.ts";
-import type { PortKind } from "./wire.ts";
+import { type Hello, MessageReader, type PortKind, writeJson } from "./wire.ts";
 
 const PEER_KEY_BYTES = 24;
-const DAEMON_ID_BYTES = 9;
 /** How often a standby polls the store while the active daemon is serving. */
 const POLL_MS = 250;
 /** How long a daemon may take at startup to find its role, before it reports that it has started. */
@@ -93,6 +94,8 @@ export function stepDownMsOf(validityMs: number): number {
 export interface NodeOptions {
   /** The node closes it when it stops. */
   readonly election: Election;
+  /** This process's id, if the election already has one. */
+  readonly id?: string;
   /** Where standbys connect while this daemon is active. */
   readonly peer: PeerAddress;
   readonly tls?: NonNullable<ActiveDaemon["tls"]> & { readonly key: string } | undefined;
@@ -134,7 +137,7 @@ export class ClusterNode {
   readonly #listener: Listener;
   /** What this daemon publishes when it takes over. */
   readonly #identity: Omit<ActiveDaemon, "term" | "key">;
-  readonly #id = randomString(DAEMON_ID_BYTES);
+  readonly #id: string;
   readonly #proxies: Proxies;
   readonly #backoff = new TakeoverBackoff();
   readonly #relief = new Relief();
@@ -154,6 +157,7 @@ export class ClusterNode {
   private constructor(context: ServiceContext, options: NodeOptions) {
     const { config, serverName: name, log } = this.#context = context;
     const { peer, peer: { host }, tls } = this.#options = options;
+    this.#id = options.id ?? newDaemonId();
     const secureContext = tls && createSecureContext({ cert: tls.certificate, key: tls.key });
     this.#listener = listenForPeers(peer, secureContext);
     // A peer on this host that stops reading is blocked, not gone. If the kernel dropped its connection, the
@@ -232,10 +236,34 @@ export class ClusterNode {
 
   #acceptStandbys(listener: Listener): void {
     const { connections } = this.#idle;
-    this.#background(listener.serve(connections, async (socket) => {
-      if (this.#own) await this.#own.standbys.accept(socket, connections);
-      else closeQuietly(socket);
-    }));
+    this.#background(listener.serve(connections, (socket) => this.#acceptPeer(socket)));
+  }
+
+  /** Serves a connection to the peer port until it is closed. Never rejects. */
+  async #acceptPeer(socket: Socket): Promise<void> {
+    const { election } = this.#options;
+    if (!this.#own && !election.receive) return closeQuietly(socket);
+    const { limiter, limits } = this.#idle.connections;
+    const reader = new MessageReader(socket);
+    try {
+      const hello = await whileIdle(
+        socket,
+        limiter,
+        limits.helloTimeoutMs,
+        () => reader.nextJson<Hello | null>(),
+      );
+      if (typeof hello?.key !== "string") {
+        this.#log.warn("cluster.peer_refused", { peer: socket.remoteAddr.hostname });
+      } else if (hello.kind === "report") {
+        const response = await election.receive?.(hello.key, hello.report);
+        if (response) await writeJson(socket, response);
+      } else if (this.#own) return await this.#own.standbys.accept(hello, socket, reader);
+    } catch (error) {
+      if (!isDisconnect(error) && !(error instanceof SyntaxError)) {
+        this.#log.warn("connection.failed", { error });
+      }
+    }
+    closeQuietly(socket);
   }
 
   async #settle(): Promise<void> {
@@ -360,6 +388,7 @@ export class ClusterNode {
     this.#proxies.close();
     const term = this.#own?.term;
     const finished = this.#activeService?.finish();
+    if (!term && this.#options.election.leave) await this.#options.election.leave();
     // No more output is confirmed after the handover, but a standby's clients must not wait for a slow
     // reader.
     if (this.#isAlone) await finished;

@@ -6,8 +6,7 @@
  */
 import { assert } from "../runtime/assert.ts";
 import { constantTimeEqual } from "../runtime/constant_time.ts";
-import type { Connections } from "../net/connections.ts";
-import { closeQuietly, isDisconnect, type Socket, whileIdle } from "../net/socket.ts";
+import { closeQuietly, isDisconnect, type Socket } from "../net/socket.ts";
 import type { FastHost, HostSpeed } from "../observe/host_condition.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
@@ -22,7 +21,7 @@ import {
   type CallNotice,
   type CallRequest,
   type Hello,
-  MessageReader,
+  type MessageReader,
   type StandbyStatus,
   STATUS_INTERVAL_MS,
   writeJson,
@@ -37,7 +36,7 @@ const REPORTED_SILENCE_MS_MAX = 60_000;
 export interface StandbysOptions {
   /** See `ActiveDaemon.key`. */
   readonly key: string;
-  readonly term: Pick<Term, "isConfirmed" | "outage" | "announceConnection">;
+  readonly term: Pick<Term, "isConfirmed" | "outage" | "announceConnection" | "listStandbys">;
   readonly clock: Clock;
   readonly log: Log;
   /**
@@ -74,7 +73,14 @@ export class Standbys {
 
   constructor(options: StandbysOptions) {
     this.#options = options;
-    this.#timer = setInterval(() => this.#links.forEach((link) => this.#check(link)), STATUS_INTERVAL_MS);
+    this.#timer = setInterval(() => {
+      this.#links.forEach((link) => this.#check(link));
+      this.#list();
+    }, STATUS_INTERVAL_MS);
+  }
+
+  #list(): void {
+    this.#options.term.listStandbys?.(this.hosts.map(({ daemon }) => daemon));
   }
 
   /** Whether a standby could take over. */
@@ -83,7 +89,7 @@ export class Standbys {
   }
 
   /** The standbys that are responding and not draining, with the speed that they have last reported. */
-  get hosts(): { readonly name: string; readonly speed: HostSpeed | undefined }[] {
+  get hosts(): Readonly<Pick<StandbyLink, "name" | "daemon" | "speed">>[] {
     return [...this.#links.values()].filter(({ silentChecks, drainEndsMs }) =>
       silentChecks <= CALLABLE_SILENT_CHECKS_MAX && drainEndsMs === undefined
     );
@@ -104,18 +110,14 @@ export class Standbys {
   }
 
   /** Serves a connection to the peer port until it is closed. Never rejects. */
-  async accept(socket: Socket, connections: Connections): Promise<void> {
+  async accept(
+    hello: Exclude<Hello, { kind: "report" }>,
+    socket: Socket,
+    reader: MessageReader,
+  ): Promise<void> {
     const { key, log } = this.#options;
-    const reader = new MessageReader(socket);
     try {
-      const timeoutMs = connections.limits.helloTimeoutMs;
-      const hello = await whileIdle(
-        socket,
-        connections.limiter,
-        timeoutMs,
-        () => reader.nextJson<Hello | null>(),
-      );
-      if (typeof hello?.key !== "string" || !constantTimeEqual(key, hello.key)) {
+      if (!constantTimeEqual(key, hello.key)) {
         log.warn("cluster.peer_refused", { peer: socket.remoteAddr.hostname });
         return closeQuietly(socket);
       }
@@ -206,6 +208,8 @@ export class Standbys {
     link.socket = socket;
     log.info("cluster.standby_joined", { name });
     this.#options.handOver?.();
+    link.silentChecks = 0;
+    this.#list();
     this.#report(link);
     try {
       await this.#readStatus(link, reader);

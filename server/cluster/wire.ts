@@ -11,6 +11,8 @@
  * - A proxy (`proxy.ts`) has such a connection too, on which it sends its own messages instead.
  * - To call a standby, the active daemon sends a {@link CallNotice} on the link. The standby then opens a
  *   connection for the request and its result, so that a large result cannot delay the link's heartbeats.
+ * - On PostgreSQL, a hello can carry a {@link PeerReport}, also after the term has ended. The response is the
+ *   receiver's own report.
  *
  * A client of `openDirectory` connects here too. The active daemon accepts its hello with {@link ACCEPTED},
  * and the connection then carries the native protocol, unframed. Clients work with every later release, so
@@ -22,6 +24,7 @@ import { Buffer } from "node:buffer";
 import type { FastHost, HostSpeed } from "../observe/host_condition.ts";
 import { writeAll } from "../runtime/write_all.ts";
 import { READ_BYTES, type Socket } from "../net/socket.ts";
+import type { PeerReport } from "../store/kv/peers.ts";
 
 export const LENGTH_BYTES = 2;
 /** How often each side of a link sends its status. */
@@ -41,6 +44,7 @@ export type Hello =
   | Credentials & { readonly kind: "link"; readonly name: string; readonly daemon: string }
   | Credentials & { readonly kind: "call"; readonly call: number }
   | Credentials & { readonly kind: PortKind | "proxy"; readonly peer: string }
+  | Pick<Credentials, "key"> & { readonly kind: "report"; readonly report: PeerReport }
   | Pick<Credentials, "key"> & {
     readonly kind: "client";
     readonly isLocal: boolean;
@@ -89,14 +93,16 @@ export interface ActiveStatus {
   readonly fastHost?: FastHost | undefined;
 }
 
+type Message = Hello | StandbyStatus | ActiveStatus | CallNotice | PeerReport;
+
 export function writeJson(
   socket: Socket,
-  message: Hello | StandbyStatus | ActiveStatus | CallNotice,
+  message: Message,
 ): Promise<void> {
   return writeAll(socket, encodeJson(message));
 }
 
-export function encodeJson(message: Hello | StandbyStatus | ActiveStatus | CallNotice): Buffer {
+export function encodeJson(message: Message): Buffer {
   return encodeMessage(Buffer.from(JSON.stringify(message)));
 }
 

@@ -34,6 +34,12 @@ export const LIMIT_RULES = {
    * Longer grace periods are clamped to this value, and 0 disables them [P-15]. A longer minimum hold fails
    * with `LIMIT` [P-100].
    */
+  defaultGraceMs: [
+    30_000,
+    1_000,
+    LIFE_MS_MAX,
+    "Grace period of the clients that set none. On PostgreSQL, use over twice your failover time",
+  ],
   graceMsMax: [86_400_000, 0, LIFE_MS_MAX, "Maximum time that a session keeps its locks after a disconnect"],
   /**
    * Two quotas of this size bound the journal, so that a takeover can restore it: one for values, and one for

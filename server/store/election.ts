@@ -8,17 +8,25 @@ import type { Guarantee } from "../../client/protocol/messages.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import type { Timers } from "../runtime/deadlines.ts";
 import { randomString } from "../runtime/random_string.ts";
+import type { PeerReport } from "./kv/peers.ts";
 import type { Persistence } from "./store.ts";
 
 /** The random bytes in a term id. */
 export const TERM_BYTES = 9;
+
+const DAEMON_ID_BYTES = 9;
+
+/** Returns the id of a daemon's process. */
+export function newDaemonId(): string {
+  return randomString(DAEMON_ID_BYTES);
+}
 
 /**
  * The version of the protocol between daemons (`server/cluster/wire.ts`). Raise it with every change. In a
  * rolling upgrade the active daemon is upgraded last, so a standby must also speak the previous version to an
  * active daemon that has published it.
  */
-export const LINK = { link: 1, version: SOFTWARE_VERSION };
+export const LINK = { link: 2, version: SOFTWARE_VERSION };
 
 /**
  * How standbys reach the active daemon. Clients of `openDirectory` from every earlier release read it too, so
@@ -97,6 +105,10 @@ export interface Election {
    * succeeded. Idempotent. Only a "local" election has it.
    */
   announce?(daemon: string): boolean;
+  /** Resolves to the response to another daemon's report, or to undefined if `key` is wrong. */
+  receive?: ((key: string, report: PeerReport) => Promise<PeerReport | undefined>) | undefined;
+  /** Tells the active daemon that this standby will never take over. Never rejects. */
+  leave?: (() => Promise<void>) | undefined;
   close(): void;
 }
 
@@ -143,6 +155,8 @@ export interface Term {
    * on failure, after which the client has to send pings. Only a "local" term has it.
    */
   announceConnection?(id: string): Disposable | undefined;
+  /** Receives the ids of the standbys that could take over, whenever they may have changed. */
+  listStandbys?(daemons: readonly string[]): void;
   /** Reads the journal. Rejects with a JournalError, an OS error or the error of `pause`. */
   recover(options: RecoverOptions): Promise<Persistence>;
   /** Starts committing the changes of the restored table, and confirming its output. */

@@ -70,13 +70,15 @@ export function lastRecoveryOf({ maps }: Replay): SavedRecovery | undefined {
 
 /**
  * Changes `replay` so that the next active daemon applies the rule. Returns the changes, which must be
- * journaled atomically. `pauseMs` defaults to {@link pauseMsFor}.
+ * journaled atomically. `pauseMs` defaults to {@link pauseMsFor}, and then to at least `pauseMsMin`.
  */
 export function requestRecovery(
   replay: Replay,
-  { cause, tokenFloor = 0, pauseMs }: Pick<Loss, "cause"> & Partial<Loss>,
+  { cause, tokenFloor = 0, pauseMs, pauseMsMin = 0 }: Pick<Loss, "cause"> & Partial<Loss> & {
+    readonly pauseMsMin?: number | undefined;
+  },
 ): JournalRecord[] {
-  pauseMs ??= pauseMsFor([...replay.sessions.values()].map(({ saved }) => saved));
+  pauseMs ??= Math.max(pauseMsMin, pauseMsFor([...replay.sessions.values()].map(({ saved }) => saved)));
   const records: JournalRecord[] = [];
   for (const lock of replay.requests()) {
     if (cause !== "power") records.push(...disown(lock, tokenFloor));

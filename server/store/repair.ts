@@ -26,6 +26,8 @@ export interface Known extends RepairOptions {
   /** The highest token that it shows. */
   readonly token: number;
   readonly wallMs: number;
+  /** See `Head.lossPauseMs`. */
+  readonly pauseMsMin?: number | undefined;
 }
 
 /** Returns a number above the tokens that the missing part of a journal can have had. */
@@ -37,7 +39,11 @@ function floorOfSalvage(replay: Replay, { token, tokensAbove = 0, wallMs }: Know
 /** Turns what is left of a journal into the state that replaces it, which requests a recovery. */
 export function requestRepair(replay: Replay, known: Known): Repaired {
   replay.reconcile();
-  requestRecovery(replay, { cause: known.cause ?? "repair", tokenFloor: floorOfSalvage(replay, known) });
+  requestRecovery(replay, {
+    cause: known.cause ?? "repair",
+    tokenFloor: floorOfSalvage(replay, known),
+    pauseMsMin: known.pauseMsMin,
+  });
   return { ...lastRecoveryOf(replay)!, kept: [...replay.requests()].length };
 }
 

@@ -55,6 +55,12 @@ export class Cluster implements Deployment {
   hasLostState = false;
   /** How often a daemon has applied the recovery rule. */
   recoveries = 0;
+  beforeRecovery = () => {};
+  /** How often a daemon has taken over after a failover of PostgreSQL that was not declared lossless. */
+  failovers = 0;
+  wasLastFailoverProven = false;
+  /** Holders with the workload's usual grace period survive a restart that waits this long. */
+  readonly guardMs = 5_000;
   recoveredAtMs = -Infinity;
   drainTimedOutAtMs = -Infinity;
 
@@ -87,6 +93,7 @@ export class Cluster implements Deployment {
 
   onRecovery(cause: unknown): void {
     this.world.check(this.hasLostState, `A daemon has paused its grants without a loss (${cause}).`);
+    this.beforeRecovery();
     this.recoveries++;
     this.recoveredAtMs = this.world.nowMs;
   }
@@ -164,6 +171,7 @@ export class Server {
       ...cluster.isLocal ? [] : [`--peer-address=${name}`],
       `--http-address=127.0.0.1:${HTTP_PORT}`,
       `--drain-timeout=${DRAIN_TIMEOUT_MS}ms`,
+      `--default-grace=${2 * cluster.guardMs}ms`,
       "--notify-url=http://webhook",
       `--server-name=${name}`,
     ];
@@ -171,6 +179,10 @@ export class Server {
       if (event === "cluster.active") {
         cluster.active = this;
         cluster.term = { process: this.process, sinceMs: world.nowMs };
+      }
+      if (event === "store.failover") {
+        cluster.failovers++;
+        cluster.wasLastFailoverProven = fields.finding === undefined;
       }
       if (event === "store.recovery") cluster.onRecovery(fields.cause);
       if (event === "store.journal_damaged") cluster.onDamageReported();

@@ -10,6 +10,7 @@ import { decodeChunk, type Keys } from "../../server/store/kv/keys.ts";
 import { POSTGRES, POSTGRES_KEYS } from "../../server/store/postgres/traits.ts";
 import { FakeEtcd } from "../support/etcd/fake_etcd.ts";
 import { FakePostgres } from "../support/postgres/fake_postgres.ts";
+import { startFormatOne } from "./format_one.ts";
 import { Channel, Host, Process, type World } from "./world.ts";
 
 export class Database {
@@ -19,6 +20,11 @@ export class Database {
   /** Until then, some calls are rejected, lost, applied without a response, or applied late. */
   flakyUntilMs = 0;
   fullUntilMs = 0;
+  /** Until then, the database refuses connections. */
+  downUntilMs = 0;
+  /** The last revision before the servers were upgraded from journal format 1, if the run begins with that. */
+  readonly formatOneRevision: number | undefined;
+  readonly #pollFormatOne: (() => void) | undefined;
   /** Until then, PostgreSQL cancels most waits for its synchronous replica. */
   cancelsUntilMs = 0;
   /** A former primary of PostgreSQL, which answers some of the calls of `hosts` until `untilMs`. */
@@ -30,7 +36,12 @@ export class Database {
     this.process = new Process(new Host(world, kind));
     this.state = kind === "etcd" ? new FakeEtcd() : new FakePostgres();
     this.keys = kind === "etcd" ? etcdKeys("distrilock/") : POSTGRES_KEYS;
-    if (kind === "postgres") this.state.traits = { ...POSTGRES, hasLosslessFailover: world.random.oneIn(2) };
+    if (!(this.state instanceof FakePostgres)) return;
+    this.state.traits = { ...POSTGRES, hasLosslessFailover: world.random.oneIn(3) };
+    this.state.hasReplica = !world.random.oneIn(6);
+    if (!world.random.oneIn(4) || this.state.traits.hasLosslessFailover) return;
+    this.#pollFormatOne = startFormatOne(this);
+    this.formatOneRevision = this.state.revision;
   }
 
   /** Returns a client for the current process. */
@@ -53,6 +64,7 @@ export class Database {
 
   #transact(state: FakeEtcd, transaction: Transaction) {
     const { world } = this;
+    if (this.#pollFormatOne && this.process.random.oneIn(8)) this.#pollFormatOne();
     if (state !== this.state) world.log("the former primary answers");
     else if (state instanceof FakePostgres) {
       state.cancelsCommits = world.nowMs < this.cancelsUntilMs && !this.process.random.oneIn(4);
@@ -72,11 +84,12 @@ export class Database {
   #call<T>(work: () => T, timeoutMs: number): Promise<T> {
     const { current: daemon, current: { random, host }, nowMs } = this.world;
     if (daemon.callsLeft-- <= 0) daemon.kill();
-    const fault = nowMs < this.flakyUntilMs && random.oneIn(4) &&
+    const isDown = nowMs < this.downUntilMs;
+    const fault = isDown ? "rejected" : nowMs < this.flakyUntilMs && random.oneIn(4) &&
       random.pick(["rejected", "lost", "unanswered", "late", "slow"]);
     if (fault) this.world.log(`database call is ${fault}`);
     const { promise, resolve, reject } = Promise.withResolvers<T>();
-    const failMs = fault && fault !== "slow" ? random.ms(timeoutMs) : timeoutMs;
+    const failMs = fault && fault !== "slow" ? random.ms(isDown ? 100 : timeoutMs) : timeoutMs;
     const cancel = daemon.after(failMs, () => {
       reject(new KvFault(fault || "timeout", { ambiguous: fault !== "rejected", reason: "failed" }));
     });

@@ -7,31 +7,15 @@ import { Buffer } from "node:buffer";
 import { runRepair } from "../../server/cli/repair.ts";
 import { readConfig } from "../../server/config/config.ts";
 import { SYSTEM_CLOCK } from "../../server/runtime/clock.ts";
-import { decodeChunk } from "../../server/store/kv/keys.ts";
 import { repairKv } from "../../server/store/kv/repair.ts";
-import type { JobRecord } from "../../server/jobs/records.ts";
-import { decodeLines } from "../../server/store/journal/codec.ts";
-import { Replay } from "../../server/store/journal/replay.ts";
 import { pathOf } from "../../server/store/directory/local/owner.ts";
 import { latestTermOf } from "../../server/store/directory/nfs/terms.ts";
 import type { Random } from "../support/model/environment.ts";
-import type { SimulatedApplication } from "./application.ts";
-import type { FakePostgres } from "../support/postgres/fake_postgres.ts";
-import type { Cluster, Server, StoreKind } from "./cluster.ts";
-import type { Database } from "./database.ts";
+import type { Cluster, StoreKind } from "./cluster.ts";
 import type { Disk, Inode } from "./disk.ts";
+import { failOverAsynchronously, failOverLosslessly, switchOver } from "./failovers.ts";
+import { allowLoss, chunksOf, type Context, intactJobs, untilCounted } from "./losses.ts";
 import { Host, Process } from "./world.ts";
-
-/** The randomly chosen targets and duration of a fault. */
-interface Context {
-  readonly cluster: Cluster;
-  readonly server: Server;
-  readonly application: SimulatedApplication;
-  readonly random: Random;
-  readonly untilMs: number;
-  /** When the earlier faults have ended, or will end. */
-  readonly quietSinceMs: number;
-}
 
 interface Fault {
   readonly name: string;
@@ -232,8 +216,16 @@ export const FAULTS: readonly Fault[] = [
     inject: failOverLosslessly,
   },
   {
-    name: "asynchronous failover",
+    name: "switchover",
     weight: 16,
+    stores: ["postgres"],
+    appliesTo: (cluster) => !isLossless(cluster),
+    isExclusive: true,
+    inject: switchOver,
+  },
+  {
+    name: "asynchronous failover",
+    weight: 32,
     stores: ["postgres"],
     appliesTo: (cluster) => !isLossless(cluster),
     isSevere: true,
@@ -320,73 +312,13 @@ async function rollBackEtcd(context: Context): Promise<void> {
     etcd.state.clusterId = `restored-${etcd.state.revision}`;
     for (const process of processes) process.kill();
   }
-  await expectRecovery(context);
-}
-
-/** Promotes PostgreSQL's replica. Some daemons keep reaching the former primary until `untilMs`. */
-function promote(
-  { cluster: { world, database, servers }, random }: Context,
-  untilMs: number,
-  revision?: number,
-): void {
-  const postgres = database.state as FakePostgres;
-  world.log(
-    `a replica is promoted at revision ${revision ?? postgres.acknowledgedRevision} of ${postgres.revision}`,
-  );
-  const hosts = servers.map(({ host }) => host).filter(() => random.oneIn(2));
-  database.deposed = { state: postgres.promote(revision), hosts, untilMs };
-}
-
-/** The replica has every acknowledged commit, but lacks those whose wait for it was cancelled. */
-async function failOverLosslessly(context: Context): Promise<void> {
-  const { cluster, cluster: { world, database }, random, untilMs } = context;
-  const stallMs = random.below(1 + Math.floor(untilMs - world.nowMs));
-  database.cancelsUntilMs = world.nowMs + stallMs;
-  await world.sleep(stallMs, world.root);
-  // The replica would lack the damage that was injected behind the database's back.
-  if (cluster.journal === "intact") promote(context, untilMs);
-}
-
-/**
- * Promotes a replica that lacks the last seconds. In those, another daemon may have taken over from a frozen
- * one, which then finds its own head again. The daemons that know of the lost commits may crash.
- */
-async function failOverAsynchronously(context: Context): Promise<void> {
-  const { cluster, application: { checker }, random, quietSinceMs } = context;
-  const { world, database, servers, active } = cluster;
-  if (quietSinceMs > world.nowMs || !active || cluster.journal !== "intact") return;
-  database.flakyUntilMs = 0;
-  const lagMs = random.pick([0, 50, 1_500, 4_000]);
-  const frozen = random.oneIn(3) ? active.process : undefined;
-  if (frozen) {
-    frozen.pause(world.nowMs + lagMs + 200);
-    await world.sleep(100, world.root);
-  }
-  const { revision } = database.state;
-  checker.faultsUntilMs = Math.max(checker.faultsUntilMs, world.nowMs + lagMs + 3_000);
-  await world.sleep(lagMs, world.root);
-  promote(context, world.nowMs + random.pick([0, 3_000]), revision);
-  if (random.oneIn(2)) {
-    for (const { process } of servers) if (process !== frozen) process.kill();
-  }
-  await expectRecovery(context);
-}
-
-/** Tells the checker what the database has lost, and waits until a daemon has applied the recovery rule. */
-async function expectRecovery({ cluster, application: { checker } }: Context): Promise<void> {
-  const { world } = cluster;
-  cluster.hasLostState = true;
-  checker.mayLoseValues = true;
-  const jobs = intactJobs(chunksOf(cluster.database));
-  checker.forgetJobs(({ name, due }) => (jobs.get(name)?.covered ?? 0) >= due);
+  allowLoss(context);
   const { recoveries } = cluster;
-  for (
-    const endMs = world.nowMs + 30_000;
-    cluster.recoveries === recoveries;
-    await world.sleep(200, world.root)
-  ) {
-    world.check(world.nowMs < endMs, "[I-21] No daemon has noticed that the database has lost commits.");
-  }
+  await untilCounted(
+    cluster,
+    () => cluster.recoveries > recoveries,
+    "[I-21] No daemon has noticed the rollback.",
+  );
 }
 
 /** Flips a bit, removes a line that is not the last, or empties the file. */
@@ -458,17 +390,4 @@ function journalFiles(disk: Disk): Inode[] {
   return [...disk.paths].filter(([path]) => /\/(journal|terms\/\d+\.\d+)$/.test(path)).map(([, file]) =>
     file
   );
-}
-
-function chunksOf({ state, keys }: Database): Uint8Array {
-  return Buffer.concat(state.keys(`${keys.prefix}log/`).map((key) => decodeChunk(state.get(key)!.value)));
-}
-
-/** Returns the job records in the lines of the journal that are not damaged. */
-function intactJobs(journal: Uint8Array): ReadonlyMap<string, JobRecord> {
-  const replay = new Replay();
-  for (const { records = [] } of decodeLines(journal)) {
-    for (const record of records) if ("map" in record) replay.apply(record);
-  }
-  return replay.maps.get("jobs") as Map<string, JobRecord> ?? new Map();
 }

@@ -4,6 +4,7 @@
  * @module
  */
 import { KvFault, orFault } from "../../store/kv/calls.ts";
+import { checkSolePrimary } from "../../store/kv/rivals.ts";
 import type { PostgresCalls, PostgresState } from "../../store/postgres/postgres_calls.ts";
 import { type PostgresWarning, postgresWarnings } from "../postgres_health.ts";
 import { type Finding, findings } from "./finding.ts";
@@ -16,7 +17,7 @@ export async function checkPostgres(
   const connection = findings("connection");
   const installation = await orFault(async () => {
     await calls.connect();
-    await calls.checkSolePrimary();
+    await checkSolePrimary(calls);
     return await calls.readInstallation();
   });
   if (installation instanceof KvFault) return { findings: [connection.fail(installation.message)] };

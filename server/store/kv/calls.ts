@@ -32,6 +32,8 @@ export type FaultReason =
   | "two-primaries"
   /** A commit waits for a synchronous replica, or has given up waiting. */
   | "unreplicated"
+  /** The daemon has not sent its takeover, because it is exiting or has learnt of a later timeline. */
+  | "withdrawn"
   /** Anything else, such as overload. */
   | "failed";
 
@@ -124,12 +126,38 @@ export interface KvCalls {
   /** Executes a transaction, without retrying. After a timeout, the next call may go to another server. */
   transact(transaction: Transaction, timeoutMs?: number): Promise<Outcome>;
   list(query: PageQuery): Promise<Page>;
-  /** Rejects if two of the database's servers accept writes. etcd rules that out by itself. */
-  checkSolePrimary?(): Promise<void>;
-  /** Makes the next call choose a server again. */
-  disconnect?(): void;
+  /** Absent for etcd, which by itself has one leader and never loses a write. */
+  readonly servers?: DatabaseServers;
   /** Aborts all calls. */
   close(): void;
+}
+
+/** The servers of a database whose replicas are promoted from outside. Addresses are `HOST:PORT`. */
+export interface DatabaseServers {
+  /** The address to which calls last went. */
+  readonly address: string | undefined;
+  /** Resolves to all addresses that the options lead to now. Never rejects. */
+  addresses(): Promise<readonly string[]>;
+  /** Whether a replica is streaming. Rejects with a KvFault. */
+  hasReplica(): Promise<boolean>;
+  /**
+   * Calls `visit` for each other server that accepts writes. Resolves to the results by address, which are
+   * "silent" for servers that do not say whether they do. Rejects with a KvFault.
+   */
+  survey<T>(
+    options: SurveyOptions,
+    visit: (other: Pick<KvCalls, "transact">) => Promise<T>,
+  ): Promise<ReadonlyMap<string, T | "silent">>;
+  /** Sends the next call to another server, if another one accepts writes. */
+  leave(): void;
+}
+
+/** Options of {@link DatabaseServers.survey}. */
+export interface SurveyOptions {
+  /** The time for a login. Default: that of any other connection. */
+  readonly timeoutMs?: number;
+  /** Whether to connect to the current address again, which may lead to another server by now. */
+  readonly includesCurrent?: boolean;
 }
 
 /** A condition: the key has this value or, if that is undefined, does not exist. */

@@ -62,8 +62,30 @@ export interface KvJournalOptions {
   readonly availableMs: number;
   /** Returns the network's latest round trip to the database, or 0 if it is unknown. */
   readonly roundTripMs?: (() => number) | undefined;
+  readonly observer?: JournalObserver | undefined;
   /** For tests. */
   readonly sizes?: { readonly chunkBytesMax: number; readonly snapshotWeightMin: number } | undefined;
+}
+
+/** Follows a journal's writes, to keep a copy of it. */
+export interface JournalObserver {
+  /** Returns fields for the next head. */
+  stamp(): Partial<Head>;
+  onChunk(position: number, value: Uint8Array): void;
+  /** Called before a head is first sent. */
+  onSend(head: Head): void;
+  /** Called before any output that the head confirms is released. */
+  onAcknowledged(head: Head): void;
+}
+
+/** Lines as they are stored, before they have a position. */
+export interface Chunk {
+  readonly value: Uint8Array;
+  readonly weight: number;
+}
+
+export function chunkOf(bytes: Uint8Array): Chunk {
+  return { value: encodeChunk(bytes), weight: weightOf(bytes) };
 }
 
 /** Commits the records of one term, in batches. */
@@ -82,7 +104,8 @@ export class KvJournal implements JournalSink {
   /** The last head whose write is known to have been acknowledged. */
   #acknowledged: Progress | undefined;
   #token: number;
-  /** The lines for the next batch. */
+  /** The chunks, and then the lines, for the next batch. */
+  #chunks: Chunk[] = [];
   #lines: Buffer[] = [];
   #isBatchRequested = false;
   #isReleasing = false;
@@ -129,10 +152,27 @@ export class KvJournal implements JournalSink {
     return this.#acknowledged;
   }
 
+  get chunkBytesMax(): number {
+    return this.#sizes.chunkBytesMax;
+  }
+
+  get hasEnded(): boolean {
+    return this.#end !== undefined;
+  }
+
+  /** Replaces the whole journal, as one snapshot. Call it before anything is appended. */
+  replaceBy(chunks: Chunk[]): void {
+    assert(this.#lines.length === 0, "a replaced journal has no pending lines");
+    this.beginCompaction();
+    this.#chunks = chunks;
+    this.finishCompaction();
+  }
+
   /** Appends the request for the recovery that the head calls for. One batch replaces the mark by it. */
   appendRecovery(records: readonly JournalRecord[]): void {
     this.#hasRecovery = true;
     this.append(records);
+    this.wake();
   }
 
   /** Whether the database has recently confirmed that this daemon is active. */
@@ -273,16 +313,21 @@ export class KvJournal implements JournalSink {
 
   /** Turns the pending lines into chunks. `end` is the position after them. */
   #takeChunks(): { puts: Operation[]; end: number } {
+    const { keys, observer } = this.#options;
     const puts: Operation[] = [];
     let { end } = this.#head;
-    if (this.#lines.length === 0) return { puts, end };
+    if (this.#lines.length === 0 && this.#chunks.length === 0) return { puts, end };
+    const chunks = this.#chunks;
     const bytes = this.#lines.length === 1 ? this.#lines[0]! : Buffer.concat(this.#lines);
-    this.#lines = [];
+    [this.#chunks, this.#lines] = [[], []];
     const { chunkBytesMax } = this.#sizes;
     for (let start = 0; start < bytes.length; start += chunkBytesMax) {
-      const chunk = bytes.subarray(start, start + chunkBytesMax);
-      puts.push(put(this.#options.keys.chunk(end), encodeChunk(chunk)));
-      end += weightOf(chunk);
+      chunks.push(chunkOf(bytes.subarray(start, start + chunkBytesMax)));
+    }
+    for (const { value, weight } of chunks) {
+      puts.push(put(keys.chunk(end), value));
+      observer?.onChunk(end, value);
+      end += weight;
     }
     return { puts, end };
   }
@@ -298,6 +343,7 @@ export class KvJournal implements JournalSink {
       writtenAtMs: Math.floor(this.#options.clock.wallMs()),
       isRestoring: this.#host ? undefined : true,
       loss: this.#hasRecovery ? undefined : this.#head.loss,
+      lossPauseMs: this.#hasRecovery ? undefined : this.#head.lossPauseMs,
     };
     if (this.#snapshot) {
       const first = this.#snapshot.first ??= this.#head.end;
@@ -313,7 +359,10 @@ export class KvJournal implements JournalSink {
     assert(head.token >= token, "the token counter never falls");
     this.#writtenMs = this.#options.clock.now();
     const acknowledged = this.#hasLinearizableReads ? undefined : this.#acknowledged;
-    return this.#transact(operations, { ...head, sequence: this.#head.sequence + 1, acknowledged });
+    const { observer } = this.#options;
+    const next = { ...head, ...observer?.stamp(), sequence: this.#head.sequence + 1, acknowledged };
+    if (!this.#end) observer?.onSend(next);
+    return this.#transact(operations, next);
   }
 
   /**
@@ -353,6 +402,7 @@ export class KvJournal implements JournalSink {
       if (outcome.succeeded) this.#state = "writing";
       if (outcome.succeeded || this.#hasLinearizableReads) {
         this.#acknowledged = { term: next.term, sequence: next.sequence, token: next.token };
+        this.#options.observer?.onAcknowledged(next);
       }
       this.#head = next;
       this.#headBytes = bytes;

@@ -64,6 +64,26 @@ export interface Head extends Format, DatabaseIdentity {
   readonly acknowledged?: Progress | undefined;
   /** When an operator has last repaired the journal, in Unix milliseconds. */
   readonly repairedAtMs?: number | undefined;
+
+  // Only PostgreSQL has the remaining fields. See `docs/internals/design/postgres.md`.
+
+  /** The id of the term's process. */
+  readonly daemon?: string | undefined;
+  readonly guard?: Guard | undefined;
+  /** When the database last had a replica, in Unix milliseconds. */
+  readonly replicaSeenAtMs?: number | undefined;
+  /** Accompanies `loss`: the default grace period of the missing sessions, which the pause must cover. */
+  readonly lossPauseMs?: number | undefined;
+  /** When this timeline got its first head, or last began a recovery, in Unix milliseconds. */
+  readonly epochSinceMs?: number | undefined;
+  /** Set on a former primary. Only a repair replaces such a head. */
+  readonly isSuperseded?: true;
+}
+
+/** A daemon that is not among `standbys` replaces a head only `ms` after it has first read it. */
+export interface Guard {
+  readonly ms: number;
+  readonly standbys: readonly string[];
 }
 
 /** The part of a head that shows how far the journal has come. */

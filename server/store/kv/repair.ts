@@ -15,6 +15,7 @@ import { type Repaired, type RepairOptions, requestRepair } from "../repair.ts";
 import { floorAfterLoss } from "../token_floor.ts";
 import { type DatabaseIdentity, type Entry, get, identityOf, type KvCalls, KvFault, put } from "./calls.ts";
 import { type StoredHead, Terms } from "./terms.ts";
+import { checkSolePrimary } from "./rivals.ts";
 import { KvJournal } from "./journal.ts";
 import {
   decodeChunk,
@@ -107,6 +108,7 @@ class Repair {
       token,
       tokensAbove: won.head.token,
       wallMs: clock.wallMs(),
+      pauseMsMin: won.head.lossPauseMs,
     });
     const times = { stepDownMs: REPAIR_TIMEOUT_MS, availableMs: REPAIR_TIMEOUT_MS };
     const journal = new KvJournal({ calls, keys, clock, log: SILENT_LOG, won, ...times });
@@ -121,6 +123,7 @@ class Repair {
   /** The new head is marked, so that a daemon recovers even if the repair is interrupted. */
   async #takeOver(cause: RecoveryCause, floor: number): Promise<{ won: StoredHead; token: number }> {
     const active = repairingDaemon();
+    await checkSolePrimary(this.#calls);
     // This may take several attempts, because a daemon that has found the damage keeps writing heartbeats.
     for (;;) {
       const { bytes, identity } = await this.#read(this.#keys.head);

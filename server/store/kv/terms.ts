@@ -10,7 +10,7 @@ import type { ActiveDaemon } from "../election.ts";
 import { decodeLines } from "../journal/codec.ts";
 import { checkFormat, EarlierFormatError, FORMAT, JournalDamagedError } from "../journal/format.ts";
 import { Replay } from "../journal/replay.ts";
-import { tokenFloorAt } from "../token_floor.ts";
+import { floorAfterLoss, tokenFloorAt } from "../token_floor.ts";
 import {
   type DatabaseIdentity,
   type Entry,
@@ -21,6 +21,7 @@ import {
   KvFault,
   put,
 } from "./calls.ts";
+import type { JournalCopy } from "./journal_copy.ts";
 import {
   decodeChunk,
   decodeValue,
@@ -70,6 +71,20 @@ export interface TakeoverBasis {
   readonly isRepair?: boolean;
   /** Set if acknowledged writes are missing. `sequence` is the highest that is known to have been written. */
   readonly loss?: { readonly cause: RecoveryCause; readonly sequence: number } | undefined;
+  /** The default grace period of this daemon's clients, which the pause after a loss must cover. */
+  readonly defaultGraceMs?: number;
+  /** Replaces fields of the new head. */
+  readonly fields?: Partial<Head>;
+  /** Called just before the new head is sent. Throws to prevent that. */
+  readonly beforeSend?: (head: Head) => void;
+}
+
+/** Options of {@link Terms.replay}. */
+export interface ReplayOptions {
+  /** Awaited before each page. */
+  readonly pause?: () => Promise<void>;
+  /** Receives the chunks. */
+  readonly copy?: JournalCopy | undefined;
 }
 
 /**
@@ -114,39 +129,23 @@ export class Terms {
    * unknown, the next {@link read} shows it.
    */
   async takeOver(
-    { stored, tokenFloor, identity, loss, isRepair }: TakeoverBasis,
+    basis: TakeoverBasis,
     active: ActiveDaemon,
     wallMs: number,
   ): Promise<StoredHead | undefined> {
     const keys = this.#keys;
-    await this.#calls.checkSolePrimary?.();
+    const { stored, identity } = basis;
     if (!stored) await this.#checkIsEmpty();
-    const { sequence = 0, first = 0, end = 0, snapshotWeight = 0, token = 0, atMs = wallMs } = stored?.head ??
-      {};
-    const floor = Math.max(token, tokenFloor, tokenFloorAt(wallMs));
-    const firstSequence = loss ? Math.max(sequence, loss.sequence) + LOSS_SEQUENCE_STEP : sequence + 1;
-    const head: Head = {
-      ...FORMAT,
-      clusterId: identity.clusterId ?? stored?.head.clusterId,
-      timeline: identity.timeline,
-      hasLosslessFailover: this.#calls.traits.hasLosslessFailover || undefined,
-      term: active.term,
-      sequence: firstSequence,
-      firstSequence,
-      loss: loss?.cause ?? stored?.head.loss,
-      first,
-      end,
-      snapshotWeight,
-      token: floor,
-      atMs,
-      writtenAtMs: Math.floor(wallMs),
-      isRestoring: true,
-      acknowledged: stored?.head.acknowledged,
-      repairedAtMs: isRepair ? wallMs : stored?.head.repairedAtMs,
+    const hasLosslessFailover = this.#calls.traits.hasLosslessFailover || undefined;
+    const head = {
+      ...firstHead(basis, active.term, Math.floor(wallMs)),
+      hasLosslessFailover,
+      ...basis.fields,
     };
+    basis.beforeSend?.(head);
     const bytes = encodeValue(head);
     // The last term may have staged chunks of a batch that it never committed.
-    const dropStaged = { do: "delete", key: keys.chunk(end), end: keys.chunk(POSITION_MAX) } as const;
+    const dropStaged = { do: "delete", key: keys.chunk(head.end), end: keys.chunk(POSITION_MAX) } as const;
     const { succeeded, revision } = await this.#calls.transact({
       identity,
       when: [{ key: keys.head, value: stored?.bytes }],
@@ -169,12 +168,11 @@ export class Terms {
   }
 
   /**
-   * Replays the journal as of a head. It awaits `pause` before each page. Rejects with a "compacted" fault if
-   * that state no longer exists.
+   * Replays the journal as of a head. Rejects with a "compacted" fault if that state no longer exists.
    */
-  async replay(stored: StoredHead, pause?: () => Promise<void>): Promise<Replay> {
+  async replay(stored: StoredHead, options: ReplayOptions = {}): Promise<Replay> {
     try {
-      return await this.#replay(stored, pause);
+      return await this.#replay(stored, options);
     } catch (error) {
       if (!(error instanceof JournalDamagedError) || stored.revision > 0) throw error;
       // Without revisions, the chunks that a later snapshot has deleted look like damage.
@@ -183,30 +181,24 @@ export class Terms {
     }
   }
 
-  async #replay(stored: StoredHead, pause?: () => Promise<void>): Promise<Replay> {
+  async #replay(stored: StoredHead, { pause, copy }: ReplayOptions): Promise<Replay> {
     const keys = this.#keys;
     const { first, end } = stored.head;
-    const replay = new Replay();
+    const replay = new ChunkReplay(keys);
     let next = first;
-    let rest: Uint8Array = new Uint8Array();
     for await (const page of this.pages(first, end, stored)) {
       await pause?.();
-      const chunks = [rest];
+      const chunks: Uint8Array[] = [];
       for (const { key, value } of page) {
         if (key !== keys.chunk(next)) throw keys.damaged(`a chunk before ${key} is missing or has changed`);
-        const chunk = decodeChunk(value);
-        chunks.push(chunk);
-        next += weightOf(chunk);
+        copy?.add(next, value);
+        chunks.push(decodeChunk(value));
+        next += weightOf(chunks.at(-1)!);
       }
-      const bytes = rest = Buffer.concat(chunks);
-      for (const { records, end } of decodeLines(bytes)) {
-        if (!records) throw keys.damaged(`bad checksum before position ${next}`);
-        for (const record of records) replay.apply(record);
-        rest = bytes.subarray(end);
-      }
+      replay.add(chunks, `before position ${next}`);
     }
-    if (next !== end || rest.length > 0) throw keys.damaged("its last chunk is missing or has changed");
-    return replay;
+    if (next !== end) throw keys.damaged("its last chunk is missing or has changed");
+    return replay.finish();
   }
 
   /** Yields the chunks in a range of positions, by default from the latest state. */
@@ -240,6 +232,70 @@ export class Terms {
       reading?.catch(() => {});
       yield page;
     }
+  }
+}
+
+/** Returns the head with which a term begins. */
+function firstHead(basis: TakeoverBasis, term: string, wallMs: number): Head {
+  const { stored, tokenFloor, identity, loss, isRepair, defaultGraceMs = 0 } = basis;
+  const last = stored?.head;
+  const { sequence = 0, first = 0, end = 0, snapshotWeight = 0, token = 0, atMs = wallMs } = last ?? {};
+  const firstSequence = loss ? Math.max(sequence, loss.sequence) + LOSS_SEQUENCE_STEP : sequence + 1;
+  const cause = loss?.cause ?? last?.loss;
+  const isNewEpoch = identity.timeline !== undefined && (loss || identity.timeline !== last?.timeline);
+  // Another replica may have been promoted too, and its recovery has put the tokens ahead of the clock. It can
+  // have the same timeline as this one, so nothing else shows that.
+  const mayHaveTwin = last !== undefined && (identity.timeline ?? 1) > 1;
+  const twinFloor = mayHaveTwin
+    ? floorAfterLoss(token, Math.min(last.writtenAtMs ?? wallMs, wallMs), wallMs)
+    : 0;
+  return {
+    ...FORMAT,
+    clusterId: identity.clusterId ?? last?.clusterId,
+    timeline: identity.timeline,
+    term,
+    sequence: firstSequence,
+    firstSequence,
+    loss: cause,
+    // A takeover after a loss does not wait for the guard, so its pause has to.
+    lossPauseMs: cause && Math.max(defaultGraceMs, 2 * (last?.guard?.ms ?? 0), last?.lossPauseMs ?? 0),
+    first,
+    end,
+    snapshotWeight,
+    token: Math.max(token, tokenFloor, tokenFloorAt(wallMs), twinFloor),
+    atMs,
+    writtenAtMs: wallMs,
+    isRestoring: true,
+    acknowledged: last?.acknowledged,
+    repairedAtMs: isRepair ? wallMs : last?.repairedAtMs,
+    replicaSeenAtMs: last?.replicaSeenAtMs,
+    epochSinceMs: isNewEpoch ? wallMs : last?.epochSinceMs,
+  };
+}
+
+/** Replays chunks, whose lines can continue in the next one. Its methods throw a JournalError. */
+export class ChunkReplay {
+  readonly #keys: Keys;
+  readonly #replay = new Replay();
+  #rest: Uint8Array = new Uint8Array();
+
+  constructor(keys: Keys) {
+    this.#keys = keys;
+  }
+
+  /** Takes decoded chunks. `where` locates them in an error message. */
+  add(chunks: readonly Uint8Array[], where = "in this server's copy"): void {
+    const bytes = this.#rest = Buffer.concat([this.#rest, ...chunks]);
+    for (const { records, end } of decodeLines(bytes)) {
+      if (!records) throw this.#keys.damaged(`bad checksum ${where}`);
+      for (const record of records) this.#replay.apply(record);
+      this.#rest = bytes.subarray(end);
+    }
+  }
+
+  finish(): Replay {
+    if (this.#rest.length > 0) throw this.#keys.damaged("its last chunk is missing or has changed");
+    return this.#replay;
   }
 }
 

@@ -54,6 +54,12 @@ export function sqlStateOf(error: unknown): string | undefined {
   return error instanceof KvFault && error.cause instanceof DatabaseError ? error.cause.code : undefined;
 }
 
+/** Whether a login has failed because of its password. */
+export function isWrongPassword(error: unknown): error is KvFault {
+  const cause = error instanceof KvFault ? error.cause : undefined;
+  return cause instanceof DatabaseError && effectiveSqlState(cause) === "28P01";
+}
+
 /** Runs one statement at a time. Its methods reject with a KvFault that names the server. */
 export class Connection {
   readonly server: PostgresHost;

@@ -6,6 +6,7 @@
 import { assert } from "../../runtime/assert.ts";
 import {
   type DatabaseIdentity,
+  type DatabaseServers,
   type KvCalls,
   KvFault,
   type KvTraits,
@@ -16,8 +17,8 @@ import {
   type Transaction,
 } from "../kv/calls.ts";
 import { sqlStateOf } from "./connection.ts";
-import { type Link, Primary, type PrimaryOptions } from "./primary.ts";
-import { hostText } from "./socket.ts";
+import { type Link, Primary, type PrimaryOptions, UNAVAILABLE_FUNCTION } from "./primary.ts";
+import { addressText, hostText } from "./socket.ts";
 import * as sql from "./statements.ts";
 import { POSTGRES } from "./traits.ts";
 
@@ -58,6 +59,7 @@ export interface Installation {
 /** Implements {@link KvCalls} against a real server. It creates the table when a call finds it missing. */
 export class PostgresCalls implements KvCalls, Disposable {
   readonly traits: KvTraits;
+  readonly servers: DatabaseServers;
   readonly #options: PostgresOptions;
   readonly #primary: Primary;
   /** Resolves when the last call no longer needs the connection. */
@@ -66,23 +68,22 @@ export class PostgresCalls implements KvCalls, Disposable {
   constructor(options: PostgresOptions) {
     this.traits = { ...POSTGRES, hasLosslessFailover: options.hasLosslessFailover };
     this.#options = options;
-    this.#primary = new Primary(options);
+    const primary = this.#primary = new Primary(options);
+    this.servers = {
+      get address() {
+        return primary.address;
+      },
+      addresses: async () => (await primary.servers()).map(addressText),
+      hasReplica: () => this.#call(options.callMs, hasReplica),
+      survey: (surveyOptions, visit) =>
+        primary.survey(surveyOptions, (link) => visit(visitorOf(link, options.callMs))),
+      leave: () => primary.leave(),
+    };
   }
 
   /** Supports the journal's transactions: at most one comparison and one delete, and only gets otherwise. */
   transact(transaction: Transaction, timeoutMs = this.#options.callMs): Promise<Outcome> {
-    const { statement, values } = encode(transaction);
-    return this.#call(timeoutMs, async (link) => {
-      // The server gives up first, so that a blocked call can look for the cause.
-      const lockTimeoutMs = Math.ceil(timeoutMs / 2);
-      const [row] = await query<sql.TransactRow>(link, statement, [lockTimeoutMs, ...values]);
-      const { succeeded, results } = row!;
-      const found = (succeeded ? transaction.then : transaction.otherwise).map(({ key }, index) => {
-        const value = results?.[index];
-        return value ? { key, value } : undefined;
-      });
-      return { succeeded, found, revision: 0, ...identityIn(row!) };
-    });
+    return this.#call(timeoutMs, (link) => transactOn(link, transaction, timeoutMs, query));
   }
 
   list({ key, end, limit }: PageQuery): Promise<Page> {
@@ -135,10 +136,6 @@ export class PostgresCalls implements KvCalls, Disposable {
     });
   }
 
-  checkSolePrimary(): Promise<void> {
-    return this.#primary.checkIsSole();
-  }
-
   disconnect(): void {
     this.#primary.disconnect();
   }
@@ -182,9 +179,51 @@ export class PostgresCalls implements KvCalls, Disposable {
   }
 }
 
+async function transactOn(
+  link: Link,
+  transaction: Transaction,
+  timeoutMs: number,
+  run: typeof query,
+): Promise<Outcome> {
+  const { statement, values } = encode(transaction);
+  // The server gives up first, so that a blocked call can look for the cause.
+  const lockTimeoutMs = Math.ceil(timeoutMs / 2);
+  const [row] = await run<sql.TransactRow>(link, statement, [lockTimeoutMs, ...values]);
+  const { succeeded, results } = row!;
+  const found = (succeeded ? transaction.then : transaction.otherwise).map(({ key }, index) => {
+    const value = results?.[index];
+    return value ? { key, value } : undefined;
+  });
+  return { succeeded, found, revision: 0, ...identityIn(row!) };
+}
+
+/** Returns calls to another server than the current one. They create nothing there. */
+function visitorOf(link: Link, timeoutMs: number): Pick<KvCalls, "transact"> {
+  return {
+    transact(transaction) {
+      const timer = setTimeout(() => link.connection.close(`no response within ${timeoutMs} ms`), timeoutMs);
+      return transactOn(link, transaction, timeoutMs, callFunction).finally(() => clearTimeout(timer));
+    },
+  };
+}
+
+/** A service that hides its replicas may still have some. */
+async function hasReplica({ connection }: Link): Promise<boolean> {
+  const rows = await connection.query(sql.LIST_REPLICAS).catch((error) => {
+    if (UNAVAILABLE_FUNCTION.includes(sqlStateOf(error) ?? "")) return undefined;
+    throw error;
+  });
+  return rows?.length !== 0;
+}
+
 /** Runs a statement that calls the function, whose first parameter says whether it can read the timeline. */
+function callFunction<Row>(link: Link, statement: string, values: readonly unknown[]): Promise<Row[]> {
+  return link.connection.query<Row>(statement, [link.hasTimeline, ...values]);
+}
+
+/** Like {@link callFunction}, but creates the table if it is missing, and names the sessions that block it. */
 async function query<Row>(link: Link, statement: string, values: readonly unknown[]): Promise<Row[]> {
-  const run = () => link.connection.query<Row>(statement, [link.hasTimeline, ...values]);
+  const run = () => callFunction<Row>(link, statement, values);
   try {
     return await run();
   } catch (error) {

@@ -1,21 +1,22 @@
 /**
- * Finds the primary among the servers of a URL, and keeps one connection to it.
+ * Finds the primary among the servers of a URL, and keeps one connection to it. Each address of a host counts
+ * as a server.
  *
  * @module
  */
 import { setTimeout as sleep } from "node:timers/promises";
-import { type FaultReason, KvFault } from "../kv/calls.ts";
+import { within } from "../../runtime/within.ts";
+import { type FaultReason, KvFault, type SurveyOptions } from "../kv/calls.ts";
 import { Connection, type ConnectionOptions, sqlStateOf } from "./connection.ts";
-import { hostText, type PostgresHost } from "./socket.ts";
+import { Denials } from "./denials.ts";
+import { addressText, hostText, type PostgresHost, serversOf } from "./socket.ts";
 import { PROBE_TIMELINE, type ServerRow } from "./statements.ts";
 
 const VERSION_MIN = 14;
 /** Each login starts a process on the server, so a daemon must not retry in a tight loop. */
 const CONNECT_INTERVAL_MS = 500;
-/** How long a takeover waits for the other servers. One that is silent counts as down. */
-const RIVAL_TIMEOUT_MS = 1_000;
 /** The SQLSTATEs of a function that is missing, forbidden, or not implemented by a managed service. */
-const UNAVAILABLE_FUNCTION = ["42883", "42501", "0A000", "55000"];
+export const UNAVAILABLE_FUNCTION: readonly string[] = ["42883", "42501", "0A000", "55000"];
 
 export interface PrimaryOptions extends ConnectionOptions {
   readonly hosts: readonly PostgresHost[];
@@ -37,11 +38,16 @@ export interface Link {
 export class Primary {
   readonly #options: PrimaryOptions;
   readonly #closing = new AbortController();
-  /** The connections that are logging in. */
+  /** The connections that are logging in, or being visited. */
   readonly #opening = new Set<Connection>();
   #link: Link | undefined;
   #connecting: Promise<Link> | undefined;
   #attemptedMs = -Infinity;
+  readonly #denials = new Denials();
+  /** The server of the last link. */
+  #last: Link | undefined;
+  /** The start time of a server that the next link should not go to. */
+  #avoided: string | undefined;
 
   constructor(options: PrimaryOptions) {
     this.#options = options;
@@ -64,32 +70,64 @@ export class Primary {
     if (waitMs > 0) await sleep(waitMs, undefined, { signal }).catch(() => {});
     if (signal.aborted) throw new KvFault("the client was closed", { ambiguous: false, reason: "failed" });
     this.#attemptedMs = performance.now();
-    const attempts = this.#options.hosts.map((host) =>
-      this.#open(host, this.#options.connectTimeoutMs, (connection) => this.#logInToPrimary(connection))
-    );
-    const link = this.#link = await Promise.any(attempts).catch(({ errors }: AggregateError) => {
-      throw combine(errors);
-    });
-    for (const attempt of attempts) {
-      attempt.then((other) => other === link || other.connection.close(), () => {});
-    }
+    const link = this.#link = this.#last = await this.#openFirst();
     if (signal.aborted) this.disconnect();
     return link;
   }
 
+  /** Resolves to the first link, or to one to the avoided server once all others have failed. */
+  #openFirst(): Promise<Link> {
+    const avoided = this.#avoided;
+    this.#avoided = undefined;
+    const { promise, resolve, reject } = Promise.withResolvers<Link>();
+    const errors: unknown[] = [];
+    let chosen: Link | undefined;
+    let fallback: Link | undefined;
+    const offer = (link: Link) => {
+      if (chosen) return link.connection.close();
+      fallback?.connection.close();
+      fallback = link.server.started === avoided ? link : undefined;
+      if (!fallback) resolve(chosen = link);
+    };
+    const fail = (error: unknown) => void errors.push(error);
+    const tryServer = (server: PostgresHost) =>
+      this.#open(server, (connection) => this.#logInToPrimary(connection)).then(offer, fail);
+    const attempts = this.#options.hosts.map((host) =>
+      this.#resolve(host).then((servers) => Promise.all(servers.map(tryServer)), fail)
+    );
+    void Promise.all(attempts).then(() => fallback ? resolve(fallback) : chosen || reject(combine(errors)));
+    return promise;
+  }
+
+  /** Rejects with a KvFault. */
+  async #resolve(host: PostgresHost, timeoutMs = this.#options.connectTimeoutMs): Promise<PostgresHost[]> {
+    const fail = (cause: Error): never => {
+      const message = `PostgreSQL at ${hostText(host)}: ${cause.message}`;
+      throw new KvFault(message, { ambiguous: false, reason: "failed", cause });
+    };
+    return await within(serversOf(host).catch(fail), timeoutMs) ??
+      fail(new Error(`no response from DNS within ${timeoutMs} ms`));
+  }
+
   /** Runs `logIn` on a new connection, and closes that if `logIn` fails or takes too long. */
   async #open<T>(
-    host: PostgresHost,
-    timeoutMs: number,
+    server: PostgresHost,
     logIn: (connection: Connection) => Promise<T>,
+    timeoutMs = this.#options.connectTimeoutMs,
   ): Promise<T> {
-    const connection = new Connection(host);
+    const connection = new Connection(server);
+    if (this.#closing.signal.aborted) throw connection.fault("the client was closed", "failed");
+    const password = this.#options.password();
+    this.#denials.check(server, password);
     const timer = setTimeout(() => connection.close(`no response within ${timeoutMs} ms`), timeoutMs);
     this.#opening.add(connection);
     try {
-      return await logIn(connection);
+      const result = await logIn(connection);
+      this.#denials.onSuccess(server);
+      return result;
     } catch (error) {
       connection.close();
+      this.#denials.onFailure(server, password, error);
       throw error;
     } finally {
       clearTimeout(timer);
@@ -128,23 +166,48 @@ export class Primary {
     }
   }
 
-  /** Rejects with a KvFault if another server accepts writes too. Daemons could become active on each. */
-  async checkIsSole(): Promise<void> {
-    if (this.#options.hosts.length === 1) return;
-    const { connection: own, server: { started } } = await this.connect();
-    const isRival = async (connection: Connection) => {
-      const other = await connection.open(this.#options);
-      connection.close();
-      return !other.is_read_only && other.started !== started;
+  /** See `DatabaseServers.address`. */
+  get address(): string | undefined {
+    return this.#last && addressText(this.#last.connection.server);
+  }
+
+  /** Resolves to the servers of all hosts that can be resolved. */
+  async servers(timeoutMs?: number): Promise<PostgresHost[]> {
+    return (await Promise.all(
+      this.#options.hosts.map((host) => this.#resolve(host, timeoutMs).catch(() => [])),
+    )).flat();
+  }
+
+  /** See `DatabaseServers.survey`. `visit` must close its link if it takes too long. */
+  async survey<T>(
+    { timeoutMs, includesCurrent }: SurveyOptions,
+    visit: (link: Link) => Promise<T>,
+  ): Promise<Map<string, T | "silent">> {
+    const own = this.#last ?? await this.connect();
+    const results = new Map<string, T | "silent">();
+    const examine = async (server: PostgresHost) => {
+      const link = await this.#open(server, (connection) => this.#logInToPrimary(connection), timeoutMs)
+        .catch((error) => void (isRefusal(error) || results.set(addressText(server), "silent")));
+      if (!link) return;
+      this.#opening.add(link.connection);
+      try {
+        if (link.server.started !== own.server.started) results.set(addressText(server), await visit(link));
+      } finally {
+        this.#opening.delete(link.connection);
+        link.connection.close();
+      }
     };
-    const others = this.#options.hosts.filter((host) => host !== own.server);
-    const results = await Promise.allSettled(
-      others.map((host) => this.#open(host, RIVAL_TIMEOUT_MS, isRival)),
+    const isOther = (server: PostgresHost) => addressText(server) !== addressText(own.connection.server);
+    await Promise.all(
+      (await this.servers(timeoutMs)).filter((server) => includesCurrent || isOther(server)).map(examine),
     );
-    const rival = others[results.findIndex((result) => result.status === "fulfilled" && result.value)];
-    if (!rival) return;
-    const message = `${hostText(rival)} accepts writes too, so no server takes over. Stop the former primary`;
-    throw own.fault(message, "two-primaries");
+    return results;
+  }
+
+  /** Closes the current link, and prefers any other writable server for the next one. */
+  leave(): void {
+    this.#avoided = this.#last?.server.started;
+    this.disconnect();
   }
 
   /** Closes the current link, so that {@link connect} looks for the primary again. */
@@ -160,6 +223,13 @@ export class Primary {
   }
 }
 
+/** Whether a failed login shows that a server accepts no writes: it is a replica, or nothing listens. */
+function isRefusal(error: unknown): boolean {
+  if (!(error instanceof KvFault)) throw error;
+  const { code } = (error.cause ?? {}) as { readonly code?: string };
+  return error.reason === "read-only" || code === "ECONNREFUSED" || code === "ENOENT";
+}
+
 /** Joins the failures of all servers. A replica's refusal is expected, so it explains the least. */
 function combine(errors: readonly unknown[]): unknown {
   const faults = errors.filter((error) => error instanceof KvFault);
@@ -169,5 +239,8 @@ function combine(errors: readonly unknown[]): unknown {
     reason !== "read-only"
   );
   const reason = reasons.find((reason) => reason !== "failed") ?? reasons[0] ?? "read-only";
-  return new KvFault(faults.map(({ message }) => message).join(". "), { ambiguous: false, reason });
+  return new KvFault([...new Set(faults.map(({ message }) => message))].join(". "), {
+    ambiguous: false,
+    reason,
+  });
 }

@@ -11,7 +11,7 @@ import net from "node:net";
 import type { Duplex } from "node:stream";
 import tls from "node:tls";
 import { DenoTlsStream } from "../../../client/typescript/transport/deno_tls.ts";
-import { connectToHost, isResolvedHere, lookupHost } from "../../../client/typescript/transport/resolver.ts";
+import { addressesOf } from "../../../client/typescript/transport/resolver.ts";
 import { KvFault } from "../kv/calls.ts";
 
 const SSL_REQUEST = Uint8Array.of(0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f);
@@ -22,6 +22,19 @@ const SSL_DECLINED = "N".charCodeAt(0);
 export interface PostgresHost {
   readonly host: string;
   readonly port: number;
+  /** One of the host's IP addresses. A certificate is still checked against `host`. */
+  readonly address?: string;
+}
+
+/** Returns a server for each address of a host. Rejects with an error that names DNS. */
+export async function serversOf(server: PostgresHost): Promise<PostgresHost[]> {
+  if (server.host.startsWith("/")) return [server];
+  return (await addressesOf(server.host)).map((address) => ({ ...server, address }));
+}
+
+/** Identifies a server, whatever its name. */
+export function addressText({ host, port, address = host }: PostgresHost): string {
+  return hostText({ host: address, port });
 }
 
 export interface SocketOptions {
@@ -49,8 +62,9 @@ export async function openSocket(
   const { host, port } = server;
   const isUnix = host.startsWith("/");
   if (options.sslMode === "verify-full" && !isUnix) return await openVerified(server, options, signal);
-  const lookup = !isUnix && isResolvedHere(host) && { lookup: lookupHost };
-  const address = isUnix ? { path: `${host}/.s.PGSQL.${port}` } : { host, port, noDelay: true, ...lookup };
+  const address = isUnix
+    ? { path: `${host}/.s.PGSQL.${port}` }
+    : { host: server.address ?? host, port, noDelay: true };
   const socket = endOnAbort(net.connect(address), signal);
   await once(socket, "connect", { signal });
   options.onConnect?.(isUnix ? "127.0.0.1" : socket.localAddress!);
@@ -66,17 +80,13 @@ export async function openSocket(
 }
 
 async function openVerified(
-  { host, port }: PostgresHost,
+  { host, port, address = host }: PostgresHost,
   { ca, onConnect }: SocketOptions,
   signal: AbortSignal,
 ): Promise<Duplex> {
   const stream = new DenoTlsStream(async (ended) => {
     const pem = ca?.();
-    const plain = await connectToHost(
-      host,
-      ended,
-      (hostname, signal) => Deno.connect({ hostname, port, signal }),
-    );
+    const plain = await Deno.connect({ hostname: address, port, signal: ended });
     const close = () => plain.close();
     ended.addEventListener("abort", close);
     onConnect?.(plain.localAddr.hostname);

@@ -169,6 +169,9 @@ select pg_is_in_recovery() or current_setting('transaction_read_only')::boolean 
 /** Fails on a service that does not show its timeline. */
 export const PROBE_TIMELINE = "select pg_walfile_name(pg_current_wal_lsn())";
 
+/** An ordinary role sees a row for each replica, although without its details. */
+export const LIST_REPLICAS = "select from pg_stat_replication";
+
 export interface BlockerRow {
   readonly pid: number;
   readonly wait_event: string | null;

@@ -6,6 +6,7 @@
 import {
   hasIdentityChanged,
   identityOf,
+  type KvCalls,
   KvFault,
   type KvTraits,
   type Outcome,
@@ -23,6 +24,19 @@ export class FakePostgres extends FakeEtcd {
   acknowledgedRevision = this.revision;
   /** While true, a commit becomes visible, but its wait for the replica is cancelled. */
   cancelsCommits = false;
+
+  hasReplica = false;
+
+  override calls(client?: string): KvCalls {
+    const servers = {
+      address: "postgres:5432",
+      addresses: () => Promise.resolve(["postgres:5432"]),
+      hasReplica: () => Promise.resolve(this.hasReplica),
+      survey: () => Promise.resolve(new Map()),
+      leave() {},
+    };
+    return { ...super.calls(client), servers };
+  }
 
   override transact(transaction: Transaction): Outcome {
     const { identity, otherwise } = transaction;

@@ -1,0 +1,408 @@
+/**
+ * The part of the election that a database with replicas needs. It decides who takes over after a promotion,
+ * completes the proof that nothing was lost, and keeps daemons off a former primary. See
+ * `docs/internals/design/postgres.md`.
+ *
+ * @module
+ */
+import type { Clock } from "../../runtime/clock.ts";
+import type { Log } from "../../runtime/log.ts";
+import type { ActiveState } from "../election.ts";
+import {
+  type DatabaseServers,
+  hasIdentityChanged,
+  isOtherCluster,
+  type KvCalls,
+  KvFault,
+  orFault,
+} from "./calls.ts";
+import { Guards } from "./guard.ts";
+import type { Head, Keys } from "./keys.ts";
+import { isRolledBack, type Lineage, type SuspectedLoss } from "./lineage.ts";
+import { type Exchange, type PeerReport, Peers } from "./peers.ts";
+import { Rivals, twoPrimaries } from "./rivals.ts";
+import { type Confirmed, isOvertaken, Survivor } from "./survivor.ts";
+import type { Continuation, KvTerm } from "./term.ts";
+import type { ClusterState, StoredHead, TakeoverBasis } from "./terms.ts";
+
+/** How long a takeover after a loss waits for a daemon that is silent, or still serves another database. */
+const SILENT_PEER_MS = 5_000;
+/** How long it waits for a daemon that has a better copy, and is looking for the new primary. */
+const SURVIVOR_MS = 15_000;
+/** The least time that the standbys get to answer a survivor. */
+const ANSWER_MS = 2_000;
+const ANSWER_POLL_MS = 20;
+/** A report that is older may not show what its daemon is doing. */
+const FRESH_MS = 1_500;
+/** How often the active daemon looks for replicas and for other primaries. */
+const WATCH_MS = 3_000;
+const TELL_RETRY_MS = 1_000;
+/** How long a daemon that has followed this database waits for its other servers before a takeover. */
+const BRIEF_SURVEY_MS = 1_000;
+/** A standby may still know only an earlier term of this daemon. */
+const KEYS_MAX = 8;
+
+/** Options of {@link Failover}. */
+export interface FailoverOptions {
+  readonly calls: KvCalls;
+  readonly servers: DatabaseServers;
+  readonly keys: Keys;
+  readonly clock: Clock;
+  readonly log: Log;
+  readonly lineage: Lineage;
+  /** This process's id, and its server name. */
+  readonly daemon: string;
+  readonly name: string;
+  readonly guardMs: number;
+  readonly exchange: Exchange;
+}
+
+/** One daemon's handling of failovers. */
+export class Failover {
+  readonly #options: FailoverOptions;
+  readonly #closing = new AbortController();
+  readonly #survivor: Survivor;
+  readonly #guards: Guards;
+  readonly #peers: Peers;
+  readonly #rivals: Rivals;
+  /** This daemon's last term, and the standbys that have linked to it. */
+  #term: KvTerm | undefined;
+  readonly #standbys = new Set<string>();
+  /** The peer keys of this daemon's last terms. */
+  #keys: readonly string[] = [];
+  #triedSequence = -1;
+  #hasLeft = false;
+  /** The last read, and whether a daemon has been seen writing to that database. */
+  #lastRead: { readonly state: ClusterState; readonly isLive: boolean } | undefined;
+  /** When this daemon began to wait for another one to take over after a loss. */
+  #deferringSinceMs: number | undefined;
+
+  constructor(options: FailoverOptions) {
+    const { clock, exchange, calls, lineage, daemon, guardMs } = this.#options = options;
+    this.#survivor = new Survivor(clock);
+    this.#guards = new Guards(daemon, calls.traits.hasLosslessFailover ? 0 : guardMs);
+    this.#peers = new Peers({
+      clock,
+      exchange,
+      signal: this.#closing.signal,
+      ownReport: () => this.#report(),
+      onResponse: ({ epoch }) => epoch && lineage.learn(epoch) && this.#term?.close(),
+    });
+    this.#rivals = new Rivals({
+      ...options,
+      onReplaced: () => this.#term?.close(),
+      onSuperseded: (head) => this.#checkForSplit(head),
+    });
+  }
+
+  close(): void {
+    this.#closing.abort();
+  }
+
+  // Polls
+
+  /** Passes on what the previous daemon has confirmed, which any read that is sent from now on must show. */
+  beforeRead(): void {
+    const { report } = this.#peers.response ?? {};
+    const confirmed = typeof report === "object" ? report.confirmed : undefined;
+    const identity = this.#lastRead?.state.identity ?? {};
+    if (confirmed && !isOtherCluster(confirmed, identity)) this.#options.lineage.onAcknowledged(confirmed);
+  }
+
+  onRead(state: ClusterState): void {
+    const { stored, active, identity } = state;
+    const last = this.#lastRead;
+    const isSame = last !== undefined && !hasIdentityChanged(last.state.identity, identity);
+    const hasMoved = stored?.head.sequence !== last?.state.stored?.head.sequence;
+    this.#lastRead = { state, isLive: isSame && (last.isLive || hasMoved) };
+    if (!isSame) this.#deferringSinceMs = undefined;
+    this.#survivor.onRead(identity, stored?.head);
+    if (!stored) return;
+    this.#guards.onRead(stored, this.#options.clock.now());
+    if (active && stored.head.daemon !== this.#options.daemon) this.#peers.onRead(stored.head, active);
+  }
+
+  /** Call this after each poll that has won no term. `active` is undefined after a failure or a loss. */
+  onStandby(active: ActiveState | undefined): void {
+    if (active !== undefined) this.#deferringSinceMs = undefined;
+    this.#peers.report({ isServing: active === "confirmed" && this.#lastRead?.isLive === true });
+  }
+
+  /**
+   * Undefined if this daemon may link to the active one. Until the head has moved, the database may be a copy,
+   * whose active daemon serves the original. The result then says what is known of that daemon.
+   */
+  get unlinkedState(): ActiveState | undefined {
+    const { isLive, state: { stored } } = this.#lastRead!;
+    if (isLive || !stored || stored.head.isReleased || stored.head.daemon === this.#options.daemon) {
+      return undefined;
+    }
+    return this.#freshResponse?.isServing ? "confirmed" : "silent";
+  }
+
+  get #freshResponse(): PeerReport | undefined {
+    const { report, atMs = 0 } = this.#peers.response ?? {};
+    return typeof report === "object" && this.#options.clock.now() < atMs + FRESH_MS ? report : undefined;
+  }
+
+  /** See {@link Guards.waitMs}. */
+  guardWaitMs(stored: StoredHead): number {
+    return this.#guards.waitMs(stored, this.#options.clock.now());
+  }
+
+  /** Whether another daemon may have a better copy of the journal, and so should take over after `loss`. */
+  mustDefer({ stored, identity }: ClusterState, loss: SuspectedLoss): boolean {
+    const { clock, log } = this.#options;
+    if (loss.isSplit || (stored && isOtherCluster(stored.head, identity))) return false;
+    const sinceMs = this.#deferringSinceMs ??= clock.now();
+    const waitedMs = clock.now() - sinceMs;
+    const better = this.#betterPeer(stored?.head);
+    if (!better) return waitedMs < SILENT_PEER_MS && this.#isAwaitingPeer(sinceMs);
+    if (waitedMs < (better.isServing ? SILENT_PEER_MS : SURVIVOR_MS)) return true;
+    if (!better.isServing) return false;
+    const finding =
+      `This database is a copy: the active server ${better.name} is still writing to another one. ` +
+      "This server forwards nothing to it, and takes over the copy. Unless you intend that, correct --postgres.";
+    log.warn("store.copy", { finding });
+    return false;
+  }
+
+  #betterPeer(head: Head | undefined): PeerReport | undefined {
+    const ownSequence = this.#survivor.confirmed?.head.sequence ?? 0;
+    const nowMs = this.#options.clock.now();
+    const fresh = this.#peers.reports.values().filter(({ atMs }) => nowMs < atMs + FRESH_MS);
+    return fresh.map(({ report }) => report).find(({ confirmed, hasLeft }) =>
+      confirmed !== undefined && !hasLeft && confirmed.sequence > ownSequence && !isOvertaken(confirmed, head)
+    );
+  }
+
+  /** Whether a daemon that may have been active later than this one has not said so either way. */
+  #isAwaitingPeer(sinceMs: number): boolean {
+    const { reports, previous, response } = this.#peers;
+    const own = this.#survivor.confirmed?.head;
+    if (!own) {
+      return previous !== undefined && (!response || response.report === "silent" || response.atMs < sinceMs);
+    }
+    return (own.guard?.standbys ?? []).some((standby) => {
+      const received = reports.get(standby);
+      return !received || (!received.report.hasLeft && received.atMs < sinceMs - FRESH_MS);
+    });
+  }
+
+  /** Stops the daemons of a database that was replaced, and looks for the current one. */
+  async abandon({ stored, identity }: ClusterState): Promise<void> {
+    const { calls, servers } = this.#options;
+    if (stored) await this.#rivals.supersede(calls, stored.head, identity);
+    servers.leave();
+  }
+
+  // Takeovers
+
+  /** Rejects with a KvFault if a daemon could become active on another server of the database. */
+  async checkRivals(): Promise<void> {
+    // A new process knows no rival yet, so it gives a slow login all its time.
+    const isNew = !this.#lastRead?.isLive && !this.#term && this.#peers.reports.size === 0;
+    const rival = await this.#rivals.find(isNew ? {} : { timeoutMs: BRIEF_SURVEY_MS });
+    if (rival === undefined) return;
+    this.#survivor.forgetSighting();
+    // A daemon may be serving on the other one.
+    this.#options.servers.leave();
+    throw twoPrimaries(rival);
+  }
+
+  /** Returns what a takeover adds to its head. `key` is the peer key of its term. */
+  basisFor({ stored, identity }: ClusterState, key: string): Pick<TakeoverBasis, "fields" | "beforeSend"> {
+    const { clock, lineage } = this.#options;
+    const own = this.#survivor.confirmed?.head;
+    // A promotion shows that there was a replica, and there will soon be one again.
+    if (stored && !isOtherCluster(stored.head, identity) && hasIdentityChanged(stored.head, identity)) {
+      this.#guards.onReplicaSeen(clock.wallMs());
+    }
+    // The other standbys can then replace this daemon before they have linked to it.
+    this.#guards.list((own ?? stored?.head)?.guard?.standbys ?? []);
+    const time = own && { atMs: Math.max(own.atMs, stored?.head.atMs ?? 0) };
+    const beforeSend = (head: Head) => {
+      // This daemon may have reported either since its read, and a survivor relies on that.
+      if (this.#hasLeft || lineage.wasReplaced(identity)) {
+        throw new KvFault("the takeover was withdrawn", { ambiguous: false, reason: "withdrawn" });
+      }
+      this.#triedSequence = Math.max(this.#triedSequence, stored?.head.sequence ?? 0);
+      this.#keys = [...new Set([key, ...this.#keys])].slice(0, KEYS_MAX);
+      this.#survivor.onSend(head);
+    };
+    return { fields: { ...this.#guards.stamp(clock.wallMs()), ...time }, beforeSend };
+  }
+
+  /** Returns how a term continues the journal. `replaced` is the head that it has replaced, if that is known. */
+  continuationFor({ head }: StoredHead, replaced: Head | undefined): Continuation {
+    const { clock } = this.#options;
+    const [survivor, confirmed] = [this.#survivor, this.#survivor.confirmed];
+    const isComplete = confirmed && replaced?.term === confirmed.head.term &&
+      replaced.sequence >= confirmed.head.sequence;
+    const mustTell = !confirmed &&
+      (!replaced || hasIdentityChanged(replaced, head) || head.loss !== undefined);
+    const answersDueMs = Math.max(
+      clock.now() + ANSWER_MS,
+      (this.#deferringSinceMs ?? -Infinity) + SILENT_PEER_MS,
+    );
+    this.#deferringSinceMs = undefined;
+    this.#standbys.clear();
+    return {
+      putBack: head.loss && !isComplete ? confirmed : undefined,
+      stamp: () => this.#guards.stamp(clock.wallMs()),
+      onSend: (head) => survivor.onSend(head),
+      onConfirmed: (head, copy) => survivor.onConfirmed(head, copy),
+      listStandbys: (daemons) => {
+        for (const daemon of daemons) this.#standbys.add(daemon);
+        return this.#guards.list(daemons);
+      },
+      start: (term) => {
+        this.#term = term;
+        void this.#watch(term);
+        return mustTell ? this.#tellPrevious(term, head) : Promise.resolve();
+      },
+      prove: (term) => this.#prove(term, confirmed, answersDueMs),
+    };
+  }
+
+  /** Resolves to why the term must start a recovery, or to undefined if nothing was lost. */
+  async #prove(term: KvTerm, confirmed: Confirmed | undefined, endMs: number): Promise<string | undefined> {
+    const { clock } = this.#options;
+    const { claim } = this.#survivor;
+    if ("obstacle" in claim) return claim.obstacle;
+    for (;;) {
+      const answers = claim.standbys.map((standby) => this.#answerOf(standby, term.timeline));
+      const rival = answers.find((answer) => answer && answer.triedSequence >= confirmed!.head.sequence);
+      if (rival) return `the standby ${rival.name} has tried to take over meanwhile`;
+      if (!answers.includes(undefined)) return undefined;
+      if (clock.now() >= endMs || !await term.sleep(ANSWER_POLL_MS)) return "a standby has not responded";
+    }
+  }
+
+  /** Returns a standby's report if it can no longer take over on an earlier timeline. */
+  #answerOf(standby: string, timeline: number): PeerReport | undefined {
+    const { report } = this.#peers.reports.get(standby) ?? {};
+    return report?.hasLeft || (report?.epoch?.timeline ?? 0) >= timeline ? report : undefined;
+  }
+
+  // Former primaries
+
+  async #watch(term: KvTerm): Promise<void> {
+    const { servers, clock, log } = this.#options;
+    do {
+      if (await orFault(() => servers.hasReplica()) === true) {
+        const wasGuarded = this.#guards.stamp(clock.wallMs()).guard !== undefined;
+        this.#guards.onReplicaSeen(clock.wallMs());
+        if (!wasGuarded) term.wake();
+      }
+      const rival = await orFault(() => this.#rivals.find({}));
+      if (typeof rival !== "string" || term.hasEnded) continue;
+      const finding =
+        `PostgreSQL at ${rival} accepts writes too, so no other server could take over. Stop one of the two.`;
+      log.warn("store.two_primaries", { finding });
+    } while (await term.sleep(WATCH_MS));
+  }
+
+  /**
+   * Tells the previous daemon of the new timeline, because a former primary may still confirm its term.
+   * Resolves after the first attempt, and keeps trying for as long as a recovery's pause.
+   */
+  async #tellPrevious(term: KvTerm, head: Head): Promise<void> {
+    const { clock } = this.#options;
+    const endMs = clock.now() + (head.lossPauseMs ?? 2 * this.#options.guardMs);
+    const tell = async () => {
+      const response = await this.#peers.exchange();
+      const hasStopped = typeof response === "object" && response.epoch?.timeline === head.timeline &&
+        !response.isServing;
+      if (hasStopped && response.confirmed) this.#checkForSplit(response.confirmed, head);
+      return typeof response === "object" || !this.#peers.previous || clock.now() >= endMs;
+    };
+    const retry = async (isDone: boolean) => {
+      while (!isDone && await term.sleep(TELL_RETRY_MS)) isDone = await tell();
+      if (isDone && !term.hasEnded) this.#peers.forgetPrevious();
+    };
+    void retry(await tell());
+  }
+
+  /**
+   * Starts a recovery if `last`, a former primary's head, has confirmed output that the current timeline does
+   * not allow for. `won` began this daemon's term there.
+   */
+  #checkForSplit(last: SuspectedLoss["progress"] & Pick<Head, "timeline">, won?: Head): void {
+    const { lineage, log } = this.#options;
+    if (last.timeline === lineage.epoch?.timeline) return;
+    // Without a mark, the failover was declared lossless. That needs no clocks to be checked.
+    const isSplit = won && !won.loss
+      ? isRolledBack(won, last)
+      : (last.writtenAtMs ?? 0) > lineage.epoch!.sinceMs;
+    if (!isSplit) return;
+    const finding =
+      "A server has kept granting locks on a former primary of PostgreSQL. It has been stopped, " +
+      "and a recovery begins. Stop a former primary before you promote a replica.";
+    log.error("store.split", { finding });
+    lineage.onSplit(last);
+    this.#survivor.distrust();
+    this.#term?.close();
+  }
+
+  // Reports
+
+  /** Resolves to this daemon's response, or to undefined if `key` is not one of its own. */
+  async receive(isOwnKey: (key: string) => boolean, report: PeerReport): Promise<PeerReport | undefined> {
+    const { lineage } = this.#options;
+    if (!this.#keys.some(isOwnKey)) return undefined;
+    this.#peers.record(report);
+    const { epoch } = report;
+    if (epoch && lineage.isNews(epoch)) {
+      if (!await this.#usesOwnDatabase(report)) void this.#verify(report);
+      else if (lineage.learn(epoch)) this.#term?.close();
+    }
+    // A new standby waits for the head to move.
+    this.#term?.wake();
+    return this.#report();
+  }
+
+  /** Whether a daemon belongs to this installation. A staging server on a copy has the same peer key. */
+  async #usesOwnDatabase({ daemon, address }: PeerReport): Promise<boolean> {
+    const { servers } = this.#options;
+    if (this.#standbys.has(daemon)) return true;
+    // A pooler beside each daemon has the same address for every database.
+    return address !== undefined && address !== servers.address &&
+      (await servers.addresses()).includes(address);
+  }
+
+  /** Looks for the timeline that an unknown daemon has reported. The address in use may lead there by now. */
+  async #verify({ name, epoch }: PeerReport): Promise<void> {
+    const { lineage, log } = this.#options;
+    await orFault(() => this.#rivals.find({ includesCurrent: true }));
+    if (!this.#term?.isConfirmed || !lineage.isNews(epoch!)) return;
+    const finding =
+      `The server ${name} has taken over a promoted copy of this database, which --postgres does not ` +
+      "lead to. That is right for a staging system. After a failover, stop this server, or both grant the same locks.";
+    log.warn("store.copy", { finding });
+  }
+
+  /** Sends no more takeovers, and says so to the active daemon, whose proof may need that. */
+  async leave(): Promise<void> {
+    this.#hasLeft = true;
+    await this.#peers.exchange();
+  }
+
+  #report(): PeerReport {
+    const { daemon, name, lineage: { epoch }, servers: { address } } = this.#options;
+    const head = this.#survivor.confirmed?.head;
+    // The list of standbys has no limit, and a report must fit into one message.
+    const confirmed = head && { ...head, guard: undefined };
+    const isServing = this.#term?.isConfirmed ?? false;
+    return {
+      daemon,
+      name,
+      epoch,
+      address,
+      confirmed,
+      isServing,
+      triedSequence: this.#triedSequence,
+      hasLeft: this.#hasLeft,
+    };
+  }
+}
