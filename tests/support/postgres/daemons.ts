@@ -5,11 +5,14 @@
  */
 import { type Client, connect, type ConnectOptions, type Lock } from "../../../client/mod.ts";
 import { postgresOptions } from "../../../server/cluster/postgres.ts";
+import { decodeValue, type Head } from "../../../server/store/kv/keys.ts";
 import { PostgresCalls } from "../../../server/store/postgres/postgres_calls.ts";
+import { POSTGRES_KEYS } from "../../../server/store/postgres/traits.ts";
 import { type DaemonAddress, type DaemonProcess, startDaemonProcess } from "../daemon/daemon.ts";
 import { readTestConfig } from "../daemon/limits.ts";
 import { RestPeer } from "../daemon/rest_peer.ts";
 import { eventually } from "../eventually.ts";
+import type { PostgresServer } from "./server.ts";
 
 export const LOSSLESS = "--postgres-lossless-failover";
 /** Covers a failover of the database, and the daemons' reconnection. */
@@ -54,4 +57,19 @@ export async function untilGranting(daemon: DaemonAddress): Promise<void> {
 /** Waits until a holder has learnt that it has lost its lock. */
 export async function untilLost(lock: Lock): Promise<void> {
   await eventually(`${lock.name} is lost`, () => lock.signal.aborted, FAILOVER_MS, 50);
+}
+
+export function recoveriesOf(...daemons: DaemonProcess[]): unknown[] {
+  return daemons.flatMap(({ log }) => log).filter(({ event }) => event === "store.recovery");
+}
+
+export async function headIn(server: PostgresServer): Promise<Head> {
+  const [row] = await server.query(`select value from distrilock where key = '${POSTGRES_KEYS.head}'`);
+  return decodeValue<Head>(row!.value as Uint8Array)!;
+}
+
+/** Waits until the active daemon has seen the replica, and has listed its standbys. */
+export async function untilGuarded(primary: PostgresServer, standbys = 0): Promise<void> {
+  const isGuarded = async () => (await headIn(primary)).guard?.standbys.length === standbys;
+  await eventually("the head is guarded", isGuarded, FAILOVER_MS, 100);
 }

@@ -5,6 +5,7 @@ import { once } from "node:events";
 import { type AddressInfo, connect, createServer, type Socket } from "node:net";
 import postgres from "postgres";
 import { get, identityOf, type KvCalls, orFault, put } from "../../../../server/store/kv/calls.ts";
+import { checkSolePrimary } from "../../../../server/store/kv/rivals.ts";
 import { postgresWarnings } from "../../../../server/observe/postgres_health.ts";
 import { eventually } from "../../../support/eventually.ts";
 import { openCalls } from "../../../support/postgres/daemons.ts";
@@ -133,9 +134,9 @@ Deno.test(
     await using pair = await PostgresPair.create({ isSynchronous: false });
     await using pooler = await startPgBouncer(pair.primary);
     using pooled = openCalls(urlOf([pooler, ...pair.servers]));
-    await pooled.checkSolePrimary();
+    await checkSolePrimary(pooled);
     await pair.promote();
-    await rejects(pooled.checkSolePrimary(), { reason: "two-primaries", message: /accepts writes too/ });
+    await rejects(checkSolePrimary(pooled), { reason: "two-primaries", message: /accepts writes too/ });
   },
 );
 

@@ -3,15 +3,16 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { connect } from "../../../../client/mod.ts";
 import { endPause } from "../../../support/daemon/backup.ts";
 import { runCommand } from "../../../support/daemon/command.ts";
-import type { DaemonProcess } from "../../../support/daemon/daemon.ts";
 import { eventually } from "../../../support/eventually.ts";
 import {
   connectToAll,
   FAILOVER_MS,
   LOSSLESS,
+  recoveriesOf,
   startOnPostgres,
   tryToTake,
   untilGranting,
+  untilGuarded,
   untilLogged,
   untilLost,
 } from "../../../support/postgres/daemons.ts";
@@ -20,10 +21,6 @@ import { NO_POSTGRES } from "../../../support/postgres/server.ts";
 
 const ignore = NO_POSTGRES !== undefined;
 const RECOVERY = /"store.recovery"/;
-
-function recoveriesOf(...daemons: DaemonProcess[]): unknown[] {
-  return daemons.flatMap(({ log }) => log).filter(({ event }) => event === "store.recovery");
-}
 
 Deno.test(
   "[smoke:postgres] a lossless failover keeps every lock, although the former primary shows later commits",
@@ -117,16 +114,16 @@ Deno.test("a daemon notices a failover that was wrongly declared lossless", { ig
   await pair.primary.crash();
   await pair.promote();
   await untilLogged([daemon], RECOVERY);
-  equal(await tryToTake(daemon, "a"), 503);
+  deepEqual([await tryToTake(daemon, "a"), await tryToTake(daemon, "b")], [423, 503]);
 });
 
 Deno.test("a daemon refuses a former primary that has returned, until a repair", { ignore }, async () => {
   await using pair = await PostgresPair.create({ isSynchronous: false });
   await using daemon = await startOnPostgres(pair.url);
+  await untilGuarded(pair.primary);
   await pair.primary.stop();
   await pair.promote();
-  await untilLogged([daemon], RECOVERY);
-  await endPause(daemon.url);
+  await untilGranting(daemon);
   equal(await tryToTake(daemon, "a"), 201);
   await pair.primary.crash();
   await pair.other.start();
@@ -134,8 +131,8 @@ Deno.test("a daemon refuses a former primary that has returned, until a repair",
   equal(await tryToTake(daemon, "a"), 503);
 
   equal((await runCommand("", ["repair", "--rolled-back", "--postgres", pair.url])).code, 0);
-  await eventually("a second recovery", () => recoveriesOf(daemon).length > 1, FAILOVER_MS);
-  equal(await tryToTake(daemon, "a"), 503);
+  await eventually("a recovery", () => recoveriesOf(daemon).length > 0, FAILOVER_MS);
+  equal(await tryToTake(daemon, "b"), 503);
   await endPause(daemon.url);
   await untilGranting(daemon);
 });

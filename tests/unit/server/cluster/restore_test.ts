@@ -198,7 +198,7 @@ Deno.test("a replay that fails leaves no unhandled rejection of the page that it
     return sleep(50);
   };
 
-  await rejects(terms.replay(stored!, pause), KvFault);
+  await rejects(terms.replay(stored!, { pause }), KvFault);
 });
 
 Deno.test("[I-21] chunks that a deposed daemon has staged never become part of the journal", async () => {

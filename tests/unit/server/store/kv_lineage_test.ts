@@ -48,7 +48,7 @@ Deno.test("[P-176] only a later timeline of the same table, with the option on b
   for (const [index, [traits, head, identity, cause]] of cases.entries()) {
     const lineage = new Lineage(traits);
     ok(lineage.accept(identity, head));
-    equal(lineage.findLoss(head)?.cause, cause, `case ${index}`);
+    equal(lineage.findLoss(identity, head)?.cause, cause, `case ${index}`);
   }
 });
 
@@ -56,15 +56,15 @@ Deno.test("only a head that is known to have been acknowledged proves a rollback
   const lineage = new Lineage(LOSSLESS);
   lineage.accept(at(1), undefined);
   lineage.onRead(headOf({ sequence: 8, acknowledged: { term: "t", sequence: 5, token: 9 } }));
-  equal(lineage.findLoss(headOf({ sequence: 5 })), undefined);
-  equal(lineage.findLoss(headOf({ sequence: 4 }))?.cause, "rollback");
+  equal(lineage.findLoss(at(1), headOf({ sequence: 5 })), undefined);
+  equal(lineage.findLoss(at(1), headOf({ sequence: 4 }))?.cause, "rollback");
 });
 
 Deno.test("[P-176] a former database is refused until it has a later repair", () => {
   for (const successor of [at(2), at(1, "b")]) {
     const lineage = new Lineage(POSTGRES);
     ok(lineage.accept(at(1), headOf({ repairedAtMs: 1 })));
-    ok(lineage.accept(successor, headOf({ repairedAtMs: 2 })));
+    ok(lineage.accept(successor, headOf({ ...successor, repairedAtMs: 2 })));
     deepEqual([1, 2, 3, 3].map((repairedAtMs) => lineage.accept(at(1), headOf({ repairedAtMs }))), [
       false,
       false,

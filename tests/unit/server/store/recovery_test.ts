@@ -154,7 +154,7 @@ Deno.test("a standby with another link version says which server to upgrade, and
   await using cluster = new TestCluster();
   const active = await cluster.start();
   const { term } = cluster.active;
-  cluster.etcd.set(KEYS.active, encodeValue({ ...cluster.active, link: 2, version: "3.1.4" }));
+  cluster.etcd.set(KEYS.active, encodeValue({ ...cluster.active, link: 99, version: "3.1.4" }));
 
   const standby = await cluster.start();
   match((await tryLock(standby.rest, "a")).body.detail, /runs distrilock 3\.1\.4 .* Upgrade this one/);

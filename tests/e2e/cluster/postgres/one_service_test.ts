@@ -1,0 +1,263 @@
+// A former primary, a mistaken promotion or a copy of the database never makes two lock services [P-176].
+import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { connect } from "../../../../client/mod.ts";
+import { endPause } from "../../../support/daemon/backup.ts";
+import {
+  type DaemonProcess,
+  startDaemonProcess,
+  temporaryDirectory,
+} from "../../../support/daemon/daemon.ts";
+import { RestPeer } from "../../../support/daemon/rest_peer.ts";
+import { eventually, pause } from "../../../support/eventually.ts";
+import { NameServers } from "../../../support/faults/name_servers.ts";
+import { NO_NAMESPACES } from "../../../support/faults/net_namespaces.ts";
+import { Relay } from "../../../support/faults/relay.ts";
+import { freePorts } from "../../../support/ports.ts";
+import {
+  FAILOVER_MS,
+  headIn,
+  recoveriesOf,
+  startOnPostgres,
+  tryToTake,
+  untilGranting,
+  untilGuarded,
+  untilLogged,
+} from "../../../support/postgres/daemons.ts";
+import { PostgresPair } from "../../../support/postgres/pair.ts";
+import { NO_POSTGRES, PostgresServer, urlOf } from "../../../support/postgres/server.ts";
+
+const ignore = NO_POSTGRES !== undefined;
+const withDns = { ignore: ignore || NO_NAMESPACES !== undefined };
+const DAILY = { every: "24h" };
+
+/** Resolves to the token of a new lease, or to undefined if it is refused. */
+async function tokenOf(daemon: DaemonProcess, name: string): Promise<number | undefined> {
+  const options = { body: { name, ttl: 600_000 }, signal: AbortSignal.timeout(1_000) };
+  const response = await new RestPeer(daemon).request("POST /v1/locks", options).catch(() => undefined);
+  return response?.status === 201 ? response.body.token : undefined;
+}
+
+/**
+ * Asks all daemons for the same names, until one has granted several on `timeline`. No name may be granted
+ * twice, and no token may fall.
+ */
+async function checkOneService(daemons: readonly DaemonProcess[], current: PostgresServer): Promise<void> {
+  let [lastToken, grantsSince] = [0, 0];
+  const round = async () => {
+    const { timeline = 0, loss } = await headIn(current);
+    const name = crypto.randomUUID();
+    const tokens = (await Promise.all(daemons.map((daemon) => tokenOf(daemon, name)))).filter(Boolean);
+    ok(tokens.length <= 1, "a name has one holder");
+    ok((tokens[0] ?? Infinity) > lastToken, "tokens rise");
+    lastToken = tokens[0] ?? lastToken;
+    if (timeline < 2 || loss) return false;
+    if (tokens.length > 0) return ++grantsSince >= 5;
+    for (const { url } of daemons.filter((daemon) => recoveriesOf(daemon).length > 0)) await endPause(url);
+    return false;
+  };
+  await eventually("the new timeline serves", round, FAILOVER_MS, 200);
+}
+
+/** Starts a pair whose servers share a port, and a name server that has their host name. */
+async function startNamedPair() {
+  await using stack = new AsyncDisposableStack();
+  const [port] = freePorts(1);
+  const places = [{ host: "127.0.0.2", port: port! }, { host: "127.0.0.3", port: port! }] as const;
+  const pair = stack.use(await PostgresPair.create({ isSynchronous: false, places }));
+  const dns = stack.use(await NameServers.start(stack.use(temporaryDirectory()).path));
+  const flags = ["--postgres", urlOf([{ host: "database.test", port: port! }])];
+  const start = () => startDaemonProcess({ flags, permissions: ["-A"], through: dns.through });
+  const point = (...servers: PostgresServer[]) =>
+    dns.records.set("database.test", servers.map(({ host }) => host));
+  return Object.assign(stack.move(), { pair, start, point });
+}
+
+Deno.test(
+  "a former primary that reboots serves nobody, although the new one is slow",
+  { ignore },
+  async () => {
+    await using pair = await PostgresPair.create({ isSynchronous: false });
+    using slow = await Relay.open(pair.other.port);
+    const url = urlOf([pair.primary, { host: "127.0.0.1", port: slow.port }]);
+    await using first = await startOnPostgres(url);
+    await using second = await startOnPostgres(url);
+    await untilGuarded(pair.primary, 1);
+    await pair.primary.crash();
+    await pair.promote();
+    await untilGranting(first);
+    slow.delayConnections(2_000);
+    await pair.other.start();
+    slow.cut();
+    await second.restart();
+    await checkOneService([first, second], pair.primary);
+    await untilGranting(second);
+    await eventually("the former head is marked", async () => (await headIn(pair.other)).isSuperseded);
+
+    await using late = await startOnPostgres(pair.other.url);
+    await untilLogged([late], /has seen being replaced/);
+    equal(await tryToTake(late, "a"), 503);
+  },
+);
+
+Deno.test(
+  "a server follows a DNS name that has moved, once another has taken over there",
+  withDns,
+  async () => {
+    await using named = await startNamedPair();
+    const { pair, start, point } = named;
+    point(pair.primary);
+    await using first = await start();
+    await using second = await start();
+    await untilGuarded(pair.primary, 1);
+    await pair.promote();
+    point(pair.primary);
+    await second.restart();
+    await checkOneService([first, second], pair.primary);
+    for (const daemon of [first, second]) await untilGranting(daemon);
+  },
+);
+
+Deno.test(
+  "the active server stops when its standby reaches only the promoted replica",
+  { ignore },
+  async () => {
+    await using pair = await PostgresPair.create({ isSynchronous: false });
+    using toOld = await Relay.open(pair.primary.port);
+    await using first = await startOnPostgres(pair.primary.url);
+    await using second = await startOnPostgres(urlOf([{ host: "127.0.0.1", port: toOld.port }, pair.other]));
+    await untilGuarded(pair.primary, 1);
+    toOld.partition();
+    await pair.promote();
+    await checkOneService([first, second], pair.primary);
+    await untilLogged([first], /has seen being replaced/);
+    await eventually("the former head is marked", async () => (await headIn(pair.other)).isSuperseded);
+    equal(await tryToTake(first, "a"), 503);
+  },
+);
+
+Deno.test(
+  "a former primary that another synchronous replica keeps writable is left",
+  { ignore },
+  async () => {
+    await using pair = await PostgresPair.create({ isSynchronous: true });
+    await using third = new PostgresServer();
+    await third.follow(pair.primary);
+    await using first = await startOnPostgres(pair.url);
+    await untilGuarded(pair.primary);
+    await pair.promote();
+    await pair.other.untilReplicated();
+    await using second = await startOnPostgres(pair.primary.url);
+    await checkOneService([first, second], pair.primary);
+    for (const daemon of [first, second]) await untilGranting(daemon);
+    ok((await headIn(pair.other)).isSuperseded);
+  },
+);
+
+for (const isPromoted of [false, true]) {
+  const copy = isPromoted ? "promoted replica" : "snapshot";
+  Deno.test(`a staging server on a ${copy} neither joins production nor stops it`, { ignore }, async () => {
+    await using pair = await PostgresPair.create({ isSynchronous: false });
+    const [original, clone] = pair.servers;
+    await using production = await startOnPostgres(original.url, "--default-grace=6s");
+    await using client = await connect(production.url);
+    await using lock = await client.acquire("a");
+    await untilGuarded(original);
+    await pair.rejoin();
+    if (isPromoted) await clone.promote();
+    else {
+      await clone.stop();
+      Deno.removeSync(`${clone.data}/standby.signal`);
+      await clone.start();
+    }
+    await using staging = await startOnPostgres(clone.url, "--default-grace=6s");
+    match(`${(await untilLogged([staging], /"store.copy"/)).finding}`, /This database is a copy/);
+    await untilLogged([staging], /"store.recovery"/);
+    await endPause(staging.url);
+    await using tester = await connect(staging.url);
+    ok((await tester.once("job", DAILY, () => {})).ran);
+    ok((await client.once("job", DAILY, () => {})).ran);
+    ok(await lock.verify());
+    deepEqual(recoveriesOf(production), []);
+  });
+}
+
+Deno.test("service resumes after a replica was promoted by mistake, and stopped", { ignore }, async () => {
+  await using pair = await PostgresPair.create({ isSynchronous: false });
+  await using first = await startOnPostgres(pair.url);
+  await using second = await startOnPostgres(pair.url);
+  await untilGuarded(pair.primary, 1);
+  await new RestPeer(first).acquire({ name: "lease", ttl: 600_000 });
+  await pair.other.promote();
+  await untilLogged([first], /"store.two_primaries"/);
+  // Both servers look for the primary again, and may find the wrong one first.
+  await pair.primary.query(
+    "select pg_terminate_backend(pid) from pg_stat_activity where usename = 'distrilock'",
+  );
+  await second.restart();
+  await pause(2_000);
+  await pair.other.stop();
+  for (const daemon of [first, second]) await untilGranting(daemon);
+  equal(await tryToTake(second, "lease"), 423);
+  deepEqual(recoveriesOf(first, second), []);
+});
+
+Deno.test("[I-2] tokens rise when two replicas are promoted to the same timeline", { ignore }, async () => {
+  await using pair = await PostgresPair.create({ isSynchronous: false });
+  await using twin = new PostgresServer();
+  await using daemon = await startOnPostgres(pair.url);
+  await untilGranting(daemon);
+  await pair.rejoin();
+  await twin.follow(pair.primary);
+  daemon.kill("SIGKILL");
+  await pair.primary.crash();
+  await pair.promote();
+  await twin.promote();
+  let lastToken = 0;
+  for (const server of [pair.primary, twin, pair.primary]) {
+    await daemon.restart(["--postgres", server.url, "--default-grace=2s"]);
+    await untilLogged([daemon], /"cluster.active"/);
+    await endPause(daemon.url);
+    await using client = await connect(daemon.url);
+    const token = await client.request("a", ({ token }) => token);
+    ok(token > lastToken, `${token} follows ${lastToken}`);
+    lastToken = token;
+  }
+});
+
+Deno.test("each address of a host name counts as a server", withDns, async () => {
+  await using named = await startNamedPair();
+  const { pair, start, point } = named;
+  point(pair.other, pair.primary);
+  await using daemon = await start();
+  await using client = await connect(daemon.url);
+  await using lock = await client.acquire("a");
+  await untilGuarded(pair.primary);
+  await pair.primary.stop();
+  await pair.promote();
+  await pair.rejoin();
+  await untilGranting(daemon);
+  ok(await lock.verify());
+});
+
+Deno.test(
+  "a wrong password is tried five times, and a changed password file at once",
+  { ignore },
+  async () => {
+    await using server = await PostgresServer.create();
+    using directory = temporaryDirectory();
+    const path = `${directory.path}/password`;
+    Deno.writeTextFileSync(path, new URL(server.url).password);
+    const flags = ["--postgres", server.url.replace(/:[^:/]*@/, "@"), "--postgres-password-file", path];
+    await using daemon = await startDaemonProcess({ flags, permissions: ["-A"] });
+    await untilGranting(daemon);
+    await server.query("alter role distrilock password 'changed'");
+    await server.query("select pg_terminate_backend(pid) from pg_stat_activity where usename = 'distrilock'");
+    const denials = () =>
+      Deno.readTextFileSync(`${server.directory}/log`).match(/password authentication failed/g)?.length ?? 0;
+    await eventually("five logins have failed", () => denials() >= 5, FAILOVER_MS, 100);
+    await pause(3_000);
+    equal(denials(), 5);
+    Deno.writeTextFileSync(path, "changed");
+    await untilGranting(daemon);
+  },
+);

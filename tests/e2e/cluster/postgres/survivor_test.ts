@@ -1,0 +1,172 @@
+// With default options, a server that outlives an asynchronous failover forgets nothing [P-176].
+import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { connect } from "../../../../client/mod.ts";
+import { endPause } from "../../../support/daemon/backup.ts";
+import { RestPeer } from "../../../support/daemon/rest_peer.ts";
+import { eventually, pause } from "../../../support/eventually.ts";
+import {
+  connectToAll,
+  FAILOVER_MS,
+  headIn,
+  recoveriesOf,
+  startOnPostgres,
+  tryToTake,
+  untilGranting,
+  untilGuarded,
+  untilLogged,
+  untilLost,
+} from "../../../support/postgres/daemons.ts";
+import { PostgresPair } from "../../../support/postgres/pair.ts";
+import { NO_POSTGRES } from "../../../support/postgres/server.ts";
+
+const ignore = NO_POSTGRES !== undefined;
+const DAILY = { every: "24h" };
+
+/** Starts an asynchronous pair and two daemons, of which the first is active. */
+async function startService(...flags: string[]) {
+  await using stack = new AsyncDisposableStack();
+  const pair = stack.use(await PostgresPair.create({ isSynchronous: false }));
+  const active = stack.use(await startOnPostgres(pair.url, ...flags));
+  const standby = stack.use(await startOnPostgres(pair.url, ...flags));
+  await untilGuarded(pair.primary, 1);
+  return Object.assign(stack.move(), { pair, active, standby, daemons: [active, standby] });
+}
+
+Deno.test(
+  "[smoke:postgres] switchovers only delay sessions, leases and a running job",
+  { ignore },
+  async () => {
+    await using service = await startService();
+    const { pair, standby, daemons } = service;
+    await using client = await connectToAll(daemons.toReversed());
+    await using lock = await client.acquire("session");
+    await new RestPeer(standby).acquire({ name: "lease", ttl: 600_000 });
+    const { ran } = await client.once("job", DAILY, async (job) => {
+      for (const timeline of [2, 3]) {
+        await pair.primary.stop();
+        await pair.promote();
+        await untilGranting(standby);
+        equal((await client.administrator.health()).postgres?.timeline, timeline);
+        await pair.rejoin();
+        await untilGuarded(pair.primary, 1);
+      }
+      ok(await job.verify());
+    });
+    ok(ran && await lock.verify());
+    deepEqual([await tryToTake(standby, "session"), await tryToTake(standby, "lease")], [423, 423]);
+    deepEqual(recoveriesOf(...daemons), []);
+  },
+);
+
+Deno.test("a switchover of 12 s loses no lock", { ignore }, async () => {
+  await using service = await startService();
+  const { pair, active, daemons } = service;
+  await using client = await connectToAll(daemons);
+  await using lock = await client.acquire("a");
+  await Promise.all([pair.primary.stop(), pause(12_000)]);
+  await pair.promote();
+  await untilGranting(active);
+  ok(await lock.verify());
+  deepEqual(recoveriesOf(...daemons), []);
+});
+
+for (const hasProof of [true, false]) {
+  const outcome = hasProof ? "with proof" : "without proof";
+  Deno.test(`leases, jobs, values and tokens outlive a replica's lag, ${outcome}`, { ignore }, async () => {
+    await using service = await startService(...hasProof ? [] : ["--default-grace=2s"]);
+    const { pair, active, standby, daemons } = service;
+    await pair.stopReplication();
+    const lease = await new RestPeer(standby).acquire({ name: "lease", ttl: 600_000 });
+    {
+      await using client = await connectToAll(daemons);
+      ok((await client.once("job", DAILY, () => {})).ran);
+      await client.request("value", (lock) => lock.setValue("kept"));
+    }
+    await pair.primary.crash();
+    if (!hasProof) await pause(1_500);
+    await pair.promote();
+    const { finding } = await untilLogged(daemons, /"store.failover"/);
+    if (hasProof) equal(finding, undefined);
+    else {
+      match(`${finding}`, /requires a --default-grace of over \d+ s/);
+      await untilLogged(daemons, /"store.recovery"/);
+      await endPause(active.url);
+    }
+    await untilGranting(active);
+
+    // Only the database can tell the standby what has been put back.
+    active.kill("SIGKILL");
+    await untilGranting(standby);
+    await using client = await connect(standby.url);
+    equal(await tryToTake(standby, "lease"), 423);
+    equal((await client.once("job", DAILY, () => {})).ran, false);
+    await using lock = await client.acquire("value");
+    deepEqual(lock.value, { text: "kept", valid: hasProof });
+    ok(lock.token > lease.token);
+  });
+}
+
+Deno.test("a standby that stops with the primary gives its answer as it leaves", { ignore }, async () => {
+  await using service = await startService();
+  const { pair, active, standby } = service;
+  await using client = await connect(active.url);
+  await using lock = await client.acquire("a");
+  await pair.primary.stop();
+  standby.kill("SIGTERM");
+  await standby.status;
+  await pair.promote();
+  await untilGranting(active);
+  ok(await lock.verify());
+});
+
+Deno.test("a listed standby that gives no answer prevents the proof", { ignore }, async () => {
+  await using service = await startService();
+  const { pair, active, standby } = service;
+  await using client = await connect(active.url);
+  const lock = await client.acquire("a");
+  standby.kill("SIGSTOP");
+  await pair.primary.stop();
+  await pair.promote();
+  match(`${(await untilLogged([active], /"store.failover"/)).finding}`, /a standby has not responded/);
+  await untilLost(lock);
+});
+
+Deno.test("a server that its standby has replaced in the lost commits has no proof", { ignore }, async () => {
+  await using service = await startService();
+  const { pair, active, standby, daemons } = service;
+  await pair.stopReplication();
+  active.kill("SIGSTOP");
+  await untilGranting(standby);
+  await new RestPeer(standby).acquire({ name: "lease", ttl: 600_000 });
+  await pair.primary.crash();
+  await pair.promote();
+  active.kill("SIGCONT");
+  await untilLogged(daemons, /"store.failover"/);
+  for (const daemon of daemons) {
+    const isHeld = async () => {
+      const status = await tryToTake(daemon, "lease").catch(() => 503);
+      ok(status !== 201, "the lease is not granted again");
+      return status === 423;
+    };
+    await eventually("the lease is known", isHeld, FAILOVER_MS, 100);
+  }
+});
+
+Deno.test("only a new process waits for the guard, and holders outlast that", { ignore }, async () => {
+  await using service = await startService("--default-grace=10s");
+  const { pair, active, standby, daemons } = service;
+  await using client = await connectToAll(daemons);
+  await using lock = await client.acquire("a");
+  active.kill("SIGKILL");
+  await untilGranting(standby);
+  ok(!standby.log.some(({ event }) => event === "cluster.guard_wait"));
+
+  standby.kill("SIGKILL");
+  await standby.status;
+  const crashed = await headIn(pair.primary);
+  await active.restart();
+  await untilGranting(active);
+  match(`${(await untilLogged([active], /"cluster.guard_wait"/)).finding}`, /after 5 s/);
+  ok(Date.now() - crashed.writtenAtMs! >= 5_000, "the guard has passed");
+  ok(await lock.verify());
+});
