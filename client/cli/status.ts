@@ -84,15 +84,18 @@ function memberTables(health: Health, options: TableOptions): string[] {
 }
 
 function postgresTable(primary: PostgresHealth, options: TableOptions): string {
+  const { lossless, failover, failoverMax } = primary;
+  const limited = failoverMax === undefined ? "ends locks" : `keeps locks up to ${failoverMax / 1_000} s`;
   const row = {
     POSTGRES: primary.name,
     VERSION: primary.version,
     TIMELINE: primary.timeline?.toString(),
     SYNCHRONOUS: primary.synchronous ? "yes" : "no",
-    FAILOVER: primary.lossless ? "keeps locks" : "ends locks",
+    FAILOVER: lossless ? "keeps locks" : limited,
     TABLE: megabytes(primary.tableBytes),
   };
-  return table(["POSTGRES", "VERSION", "TIMELINE", "SYNCHRONOUS", "FAILOVER", "TABLE"], [row], options);
+  const columns = ["POSTGRES", "VERSION", "TIMELINE", "SYNCHRONOUS", "FAILOVER", "TABLE"] as const;
+  return table(columns, [row], options) + (failover === undefined ? "" : `${failover}\n`);
 }
 
 function megabytes(bytes: number): string {

@@ -630,6 +630,10 @@ export interface PostgresHealth {
   readonly synchronous: boolean;
   /** Whether the active server has `--postgres-lossless-failover`, so that a failover keeps all locks. */
   readonly lossless: boolean;
+  /** What the next failover will cost, and why. */
+  readonly failover?: string | undefined;
+  /** Without `lossless`, the longest failover that keeps the locks, in milliseconds. Absent if none does. */
+  readonly failoverMax?: number | undefined;
   /** The size of distrilock's table. */
   readonly tableBytes: number;
 }

@@ -776,6 +776,8 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     timeline: "count?",
     synchronous: "flag",
     lossless: "flag",
+    failover: "text?",
+    failoverMax: "count?",
     tableBytes: "count",
   },
   counts: { connections: "count", sessions: "count", detached: "count", locks: "count", waiters: "count" },

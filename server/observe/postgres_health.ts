@@ -4,6 +4,7 @@
  * @module
  */
 import type { PostgresHealth } from "../../client/protocol/messages.ts";
+import { failoverMsWithin, REPLICA_MEMORY_MS } from "../store/kv/guard.ts";
 import type { PostgresState } from "../store/postgres/postgres_calls.ts";
 
 /** With this many versions of the head, a write takes about twice as long. */
@@ -20,7 +21,32 @@ export interface PostgresWarning {
 
 export function describePostgresHealth(state: PostgresState): PostgresHealth {
   const { name, version, timeline, isSynchronous, hasLosslessFailover, tableBytes } = state;
-  return { name, version, timeline, synchronous: isSynchronous, lossless: hasLosslessFailover, tableBytes };
+  const replication = { synchronous: isSynchronous, lossless: hasLosslessFailover };
+  return { name, version, timeline, ...replication, ...forecastFailover(state), tableBytes };
+}
+
+/** Says what the next failover will cost. The head shows the options of the active daemon. */
+export function forecastFailover(
+  { head, isSynchronous }: PostgresState,
+): Pick<PostgresHealth, "failover" | "failoverMax"> {
+  if (head?.hasLosslessFailover) {
+    return { failover: "A failover keeps all locks, because --postgres-lossless-failover is set." };
+  }
+  const failoverMax = head?.guard && failoverMsWithin(head.guard);
+  if (!failoverMax) {
+    const cause =
+      head?.replicaSeenAtMs === undefined || head.writtenAtMs! - head.replicaSeenAtMs >= REPLICA_MEMORY_MS
+        ? "the active server has seen no replica"
+        : "--default-grace is too short";
+    return { failover: `A failover ends all locks and pauses grants, because ${cause}.` };
+  }
+  const otherwise = isSynchronous
+    ? "Replication is synchronous, so consider --postgres-lossless-failover."
+    : "If the active server fails too, the latest leases and job records can be lost, because replication is asynchronous.";
+  const failover =
+    `A failover of up to ${failoverMax / 1_000} s keeps all locks. A longer one ends them and pauses ` +
+    `grants, so set --default-grace to over twice your failover time. ${otherwise}`;
+  return { failover, failoverMax };
 }
 
 export function postgresWarnings(state: PostgresState): PostgresWarning[] {

@@ -115,8 +115,9 @@ function rowOf({ name, role, version = "–", error }, detail) {
 }
 
 /** @param {PostgresHealth} primary */
-function postgresRowOf({ name, version, lossless }) {
-  return rowOf({ name, role: "primary", version }, lossless ? "keeps locks" : "ends locks");
+function postgresRowOf({ name, version, lossless, failoverMax }) {
+  const limited = failoverMax === undefined ? "ends locks" : `keeps locks up to ${failoverMax / 1000} s`;
+  return rowOf({ name, role: "primary", version }, lossless ? "keeps locks" : limited);
 }
 
 /** @param {ServerHealth} server */

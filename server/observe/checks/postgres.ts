@@ -6,7 +6,7 @@
 import { KvFault, orFault } from "../../store/kv/calls.ts";
 import { checkSolePrimary } from "../../store/kv/rivals.ts";
 import type { PostgresCalls, PostgresState } from "../../store/postgres/postgres_calls.ts";
-import { type PostgresWarning, postgresWarnings } from "../postgres_health.ts";
+import { forecastFailover, type PostgresWarning, postgresWarnings } from "../postgres_health.ts";
 import { type Finding, findings } from "./finding.ts";
 import { checkWrites } from "./kv.ts";
 
@@ -56,13 +56,9 @@ function checkState(state: PostgresState): Finding[] {
     const warning = warnings.find((warning) => warning.check === check);
     return warning ? findings(check).warn(warning.text, warning.advice) : findings(check).ok(otherwise);
   };
-  const replication = state.isSynchronous ? "replication is synchronous" : "there is no synchronous replica";
-  const failover = state.hasLosslessFailover
-    ? `${replication}, and a failover keeps all locks`
-    : `${replication}; without --postgres-lossless-failover, a failover ends all locks`;
   return [
     report("durability", "fsync is on"),
-    report("failover", failover),
+    report("failover", forecastFailover(state).failover!),
     report("vacuum", "no old transaction keeps dead rows"),
   ];
 }

@@ -9,13 +9,23 @@ import type { Guard, Head } from "./keys.ts";
 import type { StoredHead } from "./terms.ts";
 
 /** A replica that is being rebuilt or moved can still be promoted, or come back just before a promotion. */
-const REPLICA_MEMORY_MS = 86_400_000;
+export const REPLICA_MEMORY_MS = 86_400_000;
 
 /** Returns the guard for a default grace period. Holders outlast a wait that long, with time to resume. */
 export function guardMsOf(
   { defaultGraceMs, graceMsMax }: Record<"defaultGraceMs" | "graceMsMax", number>,
 ): number {
   return Math.floor(Math.min(defaultGraceMs, graceMsMax) / 2);
+}
+
+/** Allows for one daemon's clock being 1% slow while another's is 1% fast. */
+export const DRIFT_FACTOR = 0.98;
+/** A proof also has to cover the time since the last heartbeat, and the time to find the new primary. */
+const PROOF_OVERHEAD_MS = 1_500;
+
+/** Returns the longest failover that a guard is sure to cover, in whole seconds. */
+export function failoverMsWithin({ ms }: Guard): number {
+  return 1_000 * Math.max(0, Math.floor((DRIFT_FACTOR * ms - PROOF_OVERHEAD_MS) / 1_000));
 }
 
 /** The fields that a daemon sets in each of its heads. */

@@ -6,11 +6,9 @@
  */
 import type { Clock } from "../../runtime/clock.ts";
 import { type DatabaseIdentity, hasIdentityChanged, isOtherCluster } from "./calls.ts";
+import { DRIFT_FACTOR } from "./guard.ts";
 import type { JournalCopy } from "./journal_copy.ts";
 import type { Guard, Head } from "./keys.ts";
-
-/** Allows for this daemon's clock being 1% slow while another's is 1% fast. */
-const DRIFT_FACTOR = 0.98;
 
 /** The journal as of the last head whose output this daemon may have released. */
 export interface Confirmed {

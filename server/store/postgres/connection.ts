@@ -12,9 +12,6 @@ import { type FaultReason, KvFault } from "../kv/calls.ts";
 import { hostText, openSocket, type PostgresHost, type SocketOptions } from "./socket.ts";
 import { DESCRIBE_SERVER, type ServerRow } from "./statements.ts";
 
-const PERMISSION_ADVICE = "The role needs CREATE on its schema. If another role has created the table " +
-  '"distrilock", it needs SELECT, INSERT, UPDATE and DELETE on that instead';
-
 /** The errors that an operator can fix, by SQLSTATE. */
 const KNOWN_ERRORS: Readonly<Record<string, readonly [FaultReason, advice: string]>> = {
   "25006": ["read-only", "Use the primary, or list all servers in the URL"],
@@ -22,7 +19,7 @@ const KNOWN_ERRORS: Readonly<Record<string, readonly [FaultReason, advice: strin
   "28P01": ["denied", "Check the user and the password"],
   "3D000": ["unsupported", "Create the database, or correct its name in the URL"],
   "3F000": ["denied", "The role needs a schema in its search_path, with USAGE and CREATE on it"],
-  "42501": ["denied", PERMISSION_ADVICE],
+  "42501": ["denied", "The role needs CREATE on its schema"],
   "42704": ["unsupported", 'Check "options" in the URL'],
   "53100": ["no-space", "Free some space on the database's disk"],
   "53300": ["too-many-connections", "Each distrilock server needs one connection"],

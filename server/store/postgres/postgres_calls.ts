@@ -16,17 +16,13 @@ import {
   type PageQuery,
   type Transaction,
 } from "../kv/calls.ts";
+import { decodeValue, type Head } from "../kv/keys.ts";
 import { sqlStateOf } from "./connection.ts";
 import { type Link, Primary, type PrimaryOptions, UNAVAILABLE_FUNCTION } from "./primary.ts";
 import { addressText, hostText } from "./socket.ts";
 import * as sql from "./statements.ts";
-import { POSTGRES } from "./traits.ts";
-
-const LOCK_NOT_AVAILABLE = "55P03";
-/** The SQLSTATEs of a missing table, and of a missing function. */
-const NOT_INSTALLED = ["42P01", "42883"];
-/** The SQLSTATEs with which a daemon can lose the race to create them. */
-const CREATED_CONCURRENTLY = ["23505", "42P07", "42710", "42723", "XX000"];
+import { type Installation, Table } from "./table.ts";
+import { POSTGRES, POSTGRES_KEYS } from "./traits.ts";
 
 export interface PostgresOptions extends PrimaryOptions {
   /** The default timeout of a call. */
@@ -47,13 +43,8 @@ export interface PostgresState {
   /** An estimate of the table's row versions that are no longer current, but have not been removed. */
   readonly deadRows: number;
   readonly oldestSession: sql.StateRow["oldest"];
-}
-
-/** Whether the table exists on the primary called `name`, and whether the role could create it. */
-export interface Installation {
-  readonly name: string;
-  readonly isInstalled: boolean;
-  readonly mayCreate: boolean;
+  /** Undefined in a new or damaged journal. */
+  readonly head: Head | undefined;
 }
 
 /** Implements {@link KvCalls} against a real server. It creates the table when a call finds it missing. */
@@ -62,12 +53,14 @@ export class PostgresCalls implements KvCalls, Disposable {
   readonly servers: DatabaseServers;
   readonly #options: PostgresOptions;
   readonly #primary: Primary;
+  readonly #table: Table;
   /** Resolves when the last call no longer needs the connection. */
   #queue: Promise<unknown> = Promise.resolve();
 
   constructor(options: PostgresOptions) {
     this.traits = { ...POSTGRES, hasLosslessFailover: options.hasLosslessFailover };
     this.#options = options;
+    const table = this.#table = new Table(options.serverOptions);
     const primary = this.#primary = new Primary(options);
     this.servers = {
       get address() {
@@ -76,19 +69,22 @@ export class PostgresCalls implements KvCalls, Disposable {
       addresses: async () => (await primary.servers()).map(addressText),
       hasReplica: () => this.#call(options.callMs, hasReplica),
       survey: (surveyOptions, visit) =>
-        primary.survey(surveyOptions, (link) => visit(visitorOf(link, options.callMs))),
+        primary.survey(surveyOptions, (link) => visit(visitorOf(link, table, options.callMs))),
       leave: () => primary.leave(),
     };
   }
 
   /** Supports the journal's transactions: at most one comparison and one delete, and only gets otherwise. */
   transact(transaction: Transaction, timeoutMs = this.#options.callMs): Promise<Outcome> {
-    return this.#call(timeoutMs, (link) => transactOn(link, transaction, timeoutMs, query));
+    return this.#callTable(
+      timeoutMs,
+      (link, statements) => transactOn(link, statements, transaction, timeoutMs),
+    );
   }
 
   list({ key, end, limit }: PageQuery): Promise<Page> {
-    return this.#call(this.#options.callMs, async (link) => {
-      const rows = await query<sql.ListRow>(link, sql.LIST, [key, end, limit]);
+    return this.#callTable(this.#options.callMs, async (link, { list }) => {
+      const rows = await callFunction<sql.ListRow>(link, list, [key, end, limit]);
       const entries = rows.flatMap(({ key, value }) => key === null ? [] : [{ key, value }]);
       return { entries, revision: 0, ...identityIn(rows[0]!) };
     });
@@ -96,8 +92,10 @@ export class PostgresCalls implements KvCalls, Disposable {
 
   /** Rejects with a KvFault. */
   readState(): Promise<PostgresState> {
-    return this.#call(this.#options.callMs, async (link) => {
-      const row = (await query<sql.StateRow>(link, sql.READ_STATE, [this.#options.callMs]))[0]!;
+    const { callMs } = this.#options;
+    return this.#callTable(callMs, async (link, { readState }) => {
+      const values = [lockTimeoutMsWithin(callMs), POSTGRES_KEYS.head];
+      const row = (await callFunction<sql.StateRow>(link, readState, values))[0]!;
       return {
         name: hostText(link.connection.server),
         version: row.version,
@@ -108,6 +106,7 @@ export class PostgresCalls implements KvCalls, Disposable {
         tableBytes: Number(row.table_bytes),
         deadRows: Number(row.dead_rows),
         oldestSession: row.oldest,
+        head: row.results[0] ? decodeValue<Head>(row.results[0]) : undefined,
       };
     });
   }
@@ -118,21 +117,16 @@ export class PostgresCalls implements KvCalls, Disposable {
   }
 
   /** Unlike the other calls, creates nothing. Rejects with a KvFault. */
-  readInstallation(): Promise<Installation> {
+  readInstallation(): Promise<Installation & { readonly name: string }> {
     return this.#call(this.#options.callMs, async ({ connection }) => {
-      const [row] = await connection.query<sql.InstallationRow>(sql.DESCRIBE_INSTALLATION);
-      return {
-        name: hostText(connection.server),
-        isInstalled: row!.is_installed,
-        mayCreate: row!.may_create,
-      };
+      return { name: hostText(connection.server), ...await this.#table.readInstallation(connection) };
     });
   }
 
   /** Resolves to the other roles with privileges on the table, quoted for SQL. Rejects with a KvFault. */
   readGrantees(): Promise<string[]> {
-    return this.#call(this.#options.callMs, async ({ connection }) => {
-      return (await connection.query<{ name: string }>(sql.LIST_OTHER_GRANTEES)).map(({ name }) => name);
+    return this.#callTable(this.#options.callMs, async ({ connection }, { listOtherGrantees }) => {
+      return (await connection.query<{ name: string }>(listOtherGrantees)).map(({ name }) => name);
     });
   }
 
@@ -146,6 +140,16 @@ export class PostgresCalls implements KvCalls, Disposable {
 
   [Symbol.dispose](): void {
     this.close();
+  }
+
+  #callTable<T>(
+    timeoutMs: number,
+    work: (link: Link, statements: sql.TableStatements) => Promise<T>,
+  ): Promise<T> {
+    return this.#call(
+      timeoutMs,
+      (link) => this.#table.use(link.connection, (statements) => work(link, statements)),
+    );
   }
 
   /** Runs `work` after all earlier calls. The timeout includes the wait for them, and for a connection. */
@@ -179,16 +183,23 @@ export class PostgresCalls implements KvCalls, Disposable {
   }
 }
 
+/** The server gives up first, so that a blocked call can look for the cause. */
+function lockTimeoutMsWithin(timeoutMs: number): number {
+  return Math.ceil(timeoutMs / 2);
+}
+
 async function transactOn(
   link: Link,
+  statements: sql.TableStatements,
   transaction: Transaction,
   timeoutMs: number,
-  run: typeof query,
 ): Promise<Outcome> {
-  const { statement, values } = encode(transaction);
-  // The server gives up first, so that a blocked call can look for the cause.
-  const lockTimeoutMs = Math.ceil(timeoutMs / 2);
-  const [row] = await run<sql.TransactRow>(link, statement, [lockTimeoutMs, ...values]);
+  const { putCount, values } = encode(transaction);
+  const statement = statements.transact(putCount);
+  const [row] = await callFunction<sql.TransactRow>(link, statement, [
+    lockTimeoutMsWithin(timeoutMs),
+    ...values,
+  ]);
   const { succeeded, results } = row!;
   const found = (succeeded ? transaction.then : transaction.otherwise).map(({ key }, index) => {
     const value = results?.[index];
@@ -198,11 +209,13 @@ async function transactOn(
 }
 
 /** Returns calls to another server than the current one. They create nothing there. */
-function visitorOf(link: Link, timeoutMs: number): Pick<KvCalls, "transact"> {
+function visitorOf(link: Link, table: Table, timeoutMs: number): Pick<KvCalls, "transact"> {
   return {
     transact(transaction) {
       const timer = setTimeout(() => link.connection.close(`no response within ${timeoutMs} ms`), timeoutMs);
-      return transactOn(link, transaction, timeoutMs, callFunction).finally(() => clearTimeout(timer));
+      return table.statements(link.connection).then((statements) =>
+        transactOn(link, statements, transaction, timeoutMs)
+      ).finally(() => clearTimeout(timer));
     },
   };
 }
@@ -221,44 +234,12 @@ function callFunction<Row>(link: Link, statement: string, values: readonly unkno
   return link.connection.query<Row>(statement, [link.hasTimeline, ...values]);
 }
 
-/** Like {@link callFunction}, but creates the table if it is missing, and names the sessions that block it. */
-async function query<Row>(link: Link, statement: string, values: readonly unknown[]): Promise<Row[]> {
-  const run = () => callFunction<Row>(link, statement, values);
-  try {
-    return await run();
-  } catch (error) {
-    const state = sqlStateOf(error) ?? "";
-    if (state === LOCK_NOT_AVAILABLE) throw await unblock(link, error);
-    if (!NOT_INSTALLED.includes(state)) throw error;
-  }
-  await link.connection.query(sql.CREATE).catch((error) => {
-    if (!CREATED_CONCURRENTLY.includes(sqlStateOf(error) ?? "")) throw error;
-  });
-  return await run();
-}
-
-/** Terminates this role's idle sessions that block a call, and returns the call's fault. */
-async function unblock({ connection }: Link, cause: unknown): Promise<KvFault> {
-  const blockers = await connection.query<sql.BlockerRow>(sql.END_STALLED_WRITERS);
-  if (blockers.some(({ wait_event }) => wait_event === "SyncRep")) {
-    return connection.fault("an earlier commit is waiting for the synchronous replica", "unreplicated", {
-      cause,
-    });
-  }
-  const sessions = blockers.map(({ pid, is_terminated }) =>
-    ` (process ${pid}${is_terminated ? ", now terminated" : ""})`
-  );
-  return connection.fault(`another session has locked the table "distrilock"${sessions.join("")}`, "failed", {
-    cause,
-  });
-}
-
 function identityIn({ cluster_id, timeline }: Partial<sql.IdentityRow>): DatabaseIdentity {
   return { clusterId: cluster_id, timeline: timeline ? Number(timeline) : undefined };
 }
 
-/** Returns the statement for a transaction, and the function's arguments after the lock timeout. */
-function encode({ identity, when, then, otherwise }: Transaction): { statement: string; values: unknown[] } {
+/** Returns the number of values to put, and the function's arguments after the lock timeout. */
+function encode({ identity, when, then, otherwise }: Transaction): { putCount: number; values: unknown[] } {
   const [comparison] = when;
   const allPuts = then.filter((operation) => operation.do === "put");
   const replacement = allPuts.find(({ key }) => key === comparison?.key);
@@ -287,5 +268,5 @@ function encode({ identity, when, then, otherwise }: Transaction): { statement: 
     puts.map(({ key }) => key),
     ...puts.map(({ value }) => value),
   ];
-  return { statement: sql.transactStatement(puts.length), values };
+  return { putCount: puts.length, values };
 }

@@ -7,22 +7,97 @@
  * @module
  */
 
+/** Where the table is, as quoted by the server: an identifier, and two literals. */
+export interface Schema {
+  readonly schema: string;
+  readonly path: string;
+  readonly table_name: string;
+}
+
+/** The statements that use the table. None depends on the session's `search_path`. */
+export interface TableStatements {
+  readonly create: string;
+  /** Each value that is put has a parameter of its own, because the driver would send an array as hex text. */
+  transact(putCount: number): string;
+  readonly list: string;
+  readonly readState: string;
+  readonly endStalledWriters: string;
+  /** The names are quoted for SQL. */
+  readonly listOtherGrantees: string;
+}
+
+export function statementsFor({ schema, path, table_name }: Schema): TableStatements {
+  const table = `${schema}.distrilock`;
+  // The function names the table without its schema. Its arguments are evaluated first.
+  const enter = `set_config('search_path', ${path}, true) is not null`;
+  const call = (rest: string) => `${schema}.distrilock_transact_v1(${enter} and $1${rest})`;
+  const oid = `${table_name}::regclass`;
+  return {
+    create: `select ${enter}; ${CREATE}`,
+    transact(putCount) {
+      const values = Array.from({ length: putCount }, (_, index) => `$${13 + index}::bytea`);
+      const rest = `, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, array[${values.join(", ")}]::bytea[]`;
+      return `select * from ${call(rest)}`;
+    },
+    list: listStatement(call(""), table),
+    readState: stateStatement(call(", $2, then_keys => array[$3]"), oid),
+    endStalledWriters: blockersStatement(oid),
+    listOtherGrantees: `select name from (${granteesOf(oid)}) grantees
+      where name <> quote_ident(current_user) order by name collate "C"`,
+  };
+}
+
+/** The fields of {@link Schema} are null unless `has_schema` is true. */
+export interface LocationRow extends Schema {
+  readonly has_schema: boolean;
+  /** The names are quoted for SQL. `owner` is null if there is no table. */
+  readonly owner: string | null;
+  readonly role: string;
+  /** A schema that belongs to the role, and one in which a table of the role is. */
+  readonly own_schema: string | null;
+  readonly owned_schema: string | null;
+  readonly is_installed: boolean;
+  readonly may_create: boolean;
+}
+
+/**
+ * Describes the schema `$1`. By default, that is the first in the `search_path` to have the table, or else
+ * the first of all. The path is reset, because behind a pooler the session may have another program's.
+ */
+export const LOCATE = `
+with reset as materialized (select set_config('search_path', null, true)),
+  tables as (
+    select relnamespace::regnamespace::text as schema, relowner::regrole::text as owner, oid from pg_class
+    where relname = 'distrilock' and relkind = 'r' and relpersistence <> 't'
+  ),
+  chosen as materialized (
+    select coalesce($1, (select schema from tables where oid = to_regclass('distrilock') and reset is not null),
+      quote_ident(current_schema())) as schema, current_user::text as name
+    from reset
+  )
+select schema is not null as has_schema, schema, quote_literal(schema || ', pg_temp') as path,
+  quote_literal(schema || '.distrilock') as table_name, owner, quote_ident(name) as role,
+  (select min(oid::regnamespace::text) from pg_namespace
+    where pg_get_userbyid(nspowner) = name and oid::regnamespace::text <> schema) as own_schema,
+  (select min(schema) from tables where owner = quote_ident(name)) as owned_schema,
+  owner is not null and to_regproc(schema || '.distrilock_transact_v1') is not null as is_installed,
+  coalesce(has_schema_privilege(to_regnamespace(schema), 'create'), false) as may_create
+from chosen left join tables using (schema)`;
+
 /** Selects the roles, other than its owner, that have a privilege on the table or on one of its columns. */
-const GRANTEES = `
+function granteesOf(oid: string): string {
+  return `
 select distinct case when acl.grantee = 0 then 'PUBLIC' else acl.grantee::regrole::text end as name
 from pg_class join pg_attribute on attrelid = pg_class.oid, aclexplode(relacl || attacl) acl
-where pg_class.oid = 'distrilock'::regclass and acl.grantee <> relowner`;
-
-/** The names are quoted for SQL. */
-export const LIST_OTHER_GRANTEES = `
-select name from (${GRANTEES}) grantees where name <> quote_ident(current_user) order by name collate "C"`;
+where pg_class.oid = ${oid} and acl.grantee <> relowner`;
+}
 
 /**
  * Creates the table, and the function that implements `KvCalls.transact`. A function can change settings
  * before it waits for a lock, and can read the head again after it has lost a race, which a plain statement
  * cannot. Daemons of two releases may share a database, so a changed function needs a new name.
  */
-export const CREATE = `
+const CREATE = `
 set local lock_timeout = 1000;
 set local client_min_messages = error;
 
@@ -30,13 +105,12 @@ do $$
 declare
   role_name text;
 begin
-  -- "if not exists" would look only in the first schema, and hide a table in a later one behind an empty one.
   if to_regclass('distrilock') is null then
     -- Truncation by VACUUM takes an exclusive lock, which would stall the commits.
     create table distrilock (key text collate "C" primary key, value bytea not null)
       with (vacuum_truncate = off);
     -- Default privileges can open every new table to other roles, such as those of a public data API.
-    for role_name in ${GRANTEES} loop
+    for role_name in ${granteesOf("'distrilock'::regclass")} loop
       execute 'revoke all on distrilock from ' || role_name;
     end loop;
   end if;
@@ -131,24 +205,19 @@ export interface TransactRow extends IdentityRow {
   readonly results: readonly (Uint8Array | null)[] | null;
 }
 
-/** Each value that is put has a parameter of its own, because the driver would send an array as hex text. */
-export function transactStatement(putCount: number): string {
-  const values = Array.from({ length: putCount }, (_, index) => `$${13 + index}::bytea`);
-  return "select * from distrilock_transact_v1($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, " +
-    `array[${values.join(", ")}]::bytea[])`;
-}
-
 /** An empty range yields one row without a key. */
 export interface ListRow extends IdentityRow {
   readonly key: string | null;
   readonly value: Uint8Array;
 }
 
-export const LIST = `
+function listStatement(call: string, table: string): string {
+  return `
 select cluster_id, timeline, key, value
-from distrilock_transact_v1($1)
-  left join (select * from distrilock where key >= $2 and key < $3 order by key limit $4) page on true
+from ${call}
+  left join (select * from ${table} where key >= $2 and key < $3 order by key limit $4) page on true
 order by key`;
+}
 
 export interface ServerRow {
   readonly is_read_only: boolean;
@@ -174,23 +243,33 @@ export const LIST_REPLICAS = "select from pg_stat_replication";
 
 export interface BlockerRow {
   readonly pid: number;
+  readonly application: string;
   readonly wait_event: string | null;
+  readonly is_waiting: boolean;
   readonly is_terminated: boolean | null;
 }
 
 /**
- * Lists what the sessions that have locked the table for writing are waiting for, and terminates those of
- * this role that are waiting for their client. If a partition separates a statement from the Sync message
- * that commits it, the backend keeps the head locked until TCP gives up, hours later.
+ * Lists the sessions that have locked the table for writing or wait for an exclusive lock, and the readers
+ * that those wait for. Terminates the writers of this role that are waiting for their client. If a partition
+ * separates a statement from the Sync message that commits it, the backend keeps the head locked until TCP
+ * gives up, hours later.
  */
-export const END_STALLED_WRITERS = `
-select pid, wait_event,
-  case when usename = current_user and wait_event in ('ClientRead', 'ClientWrite')
+function blockersStatement(oid: string): string {
+  return `
+with locks as materialized (
+  select pid, bool_or(granted and mode <> 'AccessShareLock') as is_writing, bool_or(granted) as is_holding,
+    bool_or(not granted and mode not in ('AccessShareLock', 'RowExclusiveLock')) as is_waiting
+  from pg_locks where relation = ${oid} group by pid
+)
+select pid, application_name as application, wait_event, is_waiting,
+  case when is_writing and usename = current_user and wait_event in ('ClientRead', 'ClientWrite')
     and xact_start < clock_timestamp() - interval '500 ms' then pg_terminate_backend(pid) end as is_terminated
-from pg_stat_activity
-where datname = current_database() and pid in (
-  select pid from pg_locks where relation = 'distrilock'::regclass and granted and mode <> 'AccessShareLock'
-)`;
+from pg_stat_activity join locks using (pid)
+where datname = current_database()
+  and (is_writing or is_waiting or is_holding and exists (select from locks where is_waiting))
+order by is_waiting, pid`;
+}
 
 export interface StateRow {
   readonly version: string;
@@ -199,18 +278,21 @@ export interface StateRow {
   readonly has_fsync: boolean;
   readonly table_bytes: string;
   readonly dead_rows: string;
+  readonly results: readonly [head: Uint8Array | null];
   /** The session that keeps the most row versions from being removed. Its age counts transactions. */
   readonly oldest: { readonly pid: number; readonly application: string; readonly age: number } | null;
 }
 
 /** Any role can see these columns of the other roles' sessions. */
-export const READ_STATE = `
+function stateStatement(call: string, oid: string): string {
+  return `
 select split_part(current_setting('server_version'), ' ', 1) as version,
   timeline,
+  results,
   current_setting('synchronous_standby_names') <> '' as is_synchronous,
   current_setting('fsync')::boolean as has_fsync,
-  pg_total_relation_size('distrilock') as table_bytes,
-  pg_stat_get_dead_tuples('distrilock'::regclass) as dead_rows,
+  pg_total_relation_size(${oid}) as table_bytes,
+  pg_stat_get_dead_tuples(${oid}) as dead_rows,
   (
     select to_json(session) from (
       select pid, application_name as application, backend_xid is not null as is_writing,
@@ -219,13 +301,5 @@ select split_part(current_setting('server_version'), ' ', 1) as version,
       order by age desc, is_writing desc limit 1
     ) session
   ) as oldest
-from distrilock_transact_v1($1, $2)`;
-
-export interface InstallationRow {
-  readonly is_installed: boolean;
-  readonly may_create: boolean;
+from ${call}`;
 }
-
-export const DESCRIBE_INSTALLATION = `
-select to_regclass('distrilock') is not null and to_regproc('distrilock_transact_v1') is not null as is_installed,
-  coalesce(has_schema_privilege(current_schema(), 'create'), false) as may_create`;

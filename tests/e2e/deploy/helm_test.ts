@@ -231,6 +231,8 @@ Deno.test("the chart accepts the Secrets of PostgreSQL's operators", { ignore },
         /Cannot change the store from postgres to managed-etcd.*--reuse-values/,
       [`upgrade a ${CHART} --set postgres.existingSecret=uri`]: /Cannot roll out another database/,
       [`upgrade c ${CHART} --reuse-values --set postgres.url=postgres://app@db/other`]: /another database/,
+      [`upgrade c ${CHART} --reuse-values --set 'postgres.url=postgres://app@db/locks?dbname=other'`]:
+        /another database/,
       [`upgrade a ${CHART} --reuse-values --set storage.keepHistory=true`]: /keepHistory in place/,
     };
     for (const [command, message] of Object.entries(refusals)) {
@@ -243,18 +245,23 @@ Deno.test("the chart accepts the Secrets of PostgreSQL's operators", { ignore },
 Deno.test("a pod refuses to start once its Secret names another database", { ignore }, async () => {
   await using api = new ApiServer();
   await api.start();
-  await api.must(`kubectl create secret generic moving --from-literal=uri=postgres://app:old@db/locks
-      helm install e ${CHART} --set postgres.existingSecret=moving`);
+  await api.must(
+    `kubectl create secret generic moving --from-literal=uri='postgres://app:old@db/locks?port=6432'
+      helm install e ${CHART} --set postgres.existingSecret=moving`,
+  );
   const [server] = (await api.statefulSet("e-distrilock")).spec!.template.spec!.containers;
   const hash = server!.env!.find(({ name }) => name === "DATABASE_HASH")!.value;
   const script = server!.command![2]!.replace("exec distrilock", "echo started");
   const start = (url: string) =>
     api.run(`export DATABASE_HASH=${hash} DISTRILOCK_POSTGRES='${url}'\n${script}`);
-  match((await start("postgres://app:new@db/locks?sslmode=require")).output, /started/);
-  match((await start("postgres://app:old@db/other")).errors, /names another database/);
-
-  await api.must(`kubectl patch secret moving -p '{"stringData":{"uri":"postgres://app:old@db2/locks"}}'`);
-  match((await api.run(`helm upgrade e ${CHART} --reuse-values`)).errors, /another database/);
+  match((await start("postgres://app:new@db/locks?sslmode=require&port=6432")).output, /started/);
+  const queries = ["", "&host=db2", "&dbname=other", "&options=-csearch_path%3Dother"];
+  for (const query of queries) {
+    const uri = `postgres://app:old@db/${query ? "locks" : "other"}?port=6432${query}`;
+    match((await start(uri)).errors, /names another database/);
+    await api.must(`kubectl patch secret moving -p '{"stringData":{"uri":"${uri}"}}'`);
+    match((await api.run(`helm upgrade e ${CHART} --reuse-values`)).errors, /another database/);
+  }
 });
 
 /** Whether the servers' Secret has a key. */

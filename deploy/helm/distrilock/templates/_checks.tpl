@@ -44,12 +44,20 @@
 {{- end }}
 {{- end -}}
 
+{{/* A URL without those parameters that cannot lead to another table. */}}
+{{- define "distrilock.databaseOf" -}}
+{{- splitList "?" . | first }}
+{{- range regexSplit "[?&]" . -1 }}
+  {{- if regexMatch "^(host|port|dbname|options)=" . }}{{ . }}{{ end }}
+{{- end }}
+{{- end -}}
+
 {{/* A hash of the hosts and the database in the Secret's URL. Empty if the URL cannot be read from a Secret. */}}
 {{- define "distrilock.databaseHash" -}}
 {{- with .Values.postgres }}
   {{- if and .existingSecret (not .url) }}
     {{- with get ((lookup "v1" "Secret" $.Release.Namespace .existingSecret).data | default dict) .urlKey }}
-      {{- b64dec . | splitList "@" | last | splitList "?" | first | sha256sum }}
+      {{- b64dec . | splitList "@" | last | include "distrilock.databaseOf" | sha256sum }}
     {{- end }}
   {{- end }}
 {{- end }}

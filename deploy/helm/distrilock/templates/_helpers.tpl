@@ -88,7 +88,7 @@ another store or database, which would grant the same locks as the pods that sti
 {{- define "distrilock.storeLabels" -}}
 distrilock/store: {{ include "distrilock.store" . }}
 {{- with .Values.postgres.existingSecret }}
-distrilock/database: {{ printf "%s %s" . ($.Values.postgres.url | splitList "?" | first) | sha256sum | trunc 16 | quote }}
+distrilock/database: {{ printf "%s %s" . (include "distrilock.databaseOf" $.Values.postgres.url) | sha256sum | trunc 16 | quote }}
 {{- end }}
 {{- end -}}
 

@@ -60,7 +60,8 @@ spec:
             - -ec
             - |
               address=${DISTRILOCK_POSTGRES##*@}
-              if ! printf %s "${address%%\?*}" | sha256sum | grep -q "$DATABASE_HASH"; then
+              query=$(printf %s "$address" | tr '?&' '\n\n' | grep -E '^(host|port|dbname|options)=' | tr -d '\n')
+              if ! printf %s "${address%%\?*}$query" | sha256sum | grep -q "$DATABASE_HASH"; then
                 echo "The Secret {{ $postgres.existingSecret }} names another database than at the last upgrade. Change it back, or run" \
                   "kubectl delete statefulset {{ $name }} --cascade=foreground, and then helm upgrade." >&2
                 exit 78

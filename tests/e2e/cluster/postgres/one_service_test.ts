@@ -216,8 +216,8 @@ Deno.test("[I-2] tokens rise when two replicas are promoted to the same timeline
   for (const server of [pair.primary, twin, pair.primary]) {
     await daemon.restart(["--postgres", server.url, "--default-grace=2s"]);
     await untilLogged([daemon], /"cluster.active"/);
-    await endPause(daemon.url);
     await using client = await connect(daemon.url);
+    await client.administrator.resumeGrants();
     const token = await client.request("a", ({ token }) => token);
     ok(token > lastToken, `${token} follows ${lastToken}`);
     lastToken = token;
