@@ -103,7 +103,7 @@ export class Cluster {
   readonly network = new Network();
   readonly members: readonly Node[];
   readonly daemons: readonly Node[];
-  /** Replication is synchronous, so no failover may cost a lock. */
+  /** Each failover is lossless, or leaves the daemons a proof, so none may cost a lock. */
   readonly postgres: PostgresPair | undefined;
   /** For each of {@link CLIENT_HOSTS}, its proxies to the daemons. */
   readonly routes: readonly (readonly Ports[])[];
@@ -116,7 +116,12 @@ export class Cluster {
   readonly #daemonPorts;
   readonly #memberPorts;
 
-  constructor(readonly world: RealWorld, readonly store: Store, readonly directory: string) {
+  constructor(
+    readonly world: RealWorld,
+    readonly store: Store,
+    readonly directory: string,
+    readonly isAsynchronous = false,
+  ) {
     const allocate = (kind: string, length: number) =>
       Array.from({ length }, (_, index) => {
         const [port, httpPort, peerPort] = freePorts(3) as [number, number, number];
@@ -124,7 +129,7 @@ export class Cluster {
       });
     this.#memberPorts = allocate("etcd", store === "etcd" ? 3 : 0);
     this.#daemonPorts = allocate("daemon", DAEMON_COUNTS[store]);
-    this.postgres = store === "postgres" ? new PostgresPair({ isSynchronous: true }) : undefined;
+    this.postgres = store === "postgres" ? new PostgresPair({ isSynchronous: !isAsynchronous }) : undefined;
     this.members = this.#createMembers();
     this.daemons = this.#createDaemons();
     this.routes = CLIENT_HOSTS.map((host) =>
@@ -251,7 +256,10 @@ export class Cluster {
       host: LOOPBACK,
       port: network.route(daemon, POSTGRES_HOSTS[index]!, port),
     }));
-    return [`--postgres=${postgresUrlOf(servers)}`, "--postgres-lossless-failover"];
+    return [
+      `--postgres=${postgresUrlOf(servers)}`,
+      ...this.isAsynchronous ? [] : ["--postgres-lossless-failover"],
+    ];
   }
 }
 

@@ -11,6 +11,10 @@ export interface Fault {
   readonly name: string;
   /** The processes that receive signals. Simultaneous faults must not share any. */
   readonly nodes: readonly (Node | PostgresPair)[];
+  /** Whether it can separate a daemon from the others, or from the database. */
+  readonly isolates?: boolean;
+  /** Whether the daemons must reach each other and the database meanwhile, because they need a proof. */
+  readonly needsProof?: boolean;
   /** Resolves once the fault is over, which takes at least `ms`. */
   inject(ms: number): Promise<unknown>;
 }
@@ -35,8 +39,9 @@ export function chooseFault(cluster: Cluster, random: Random, current?: Fault): 
     ...cluster.postgres ? postgresFaults(cluster, cluster.postgres, daemon) : [],
   ];
   const start = random.below(faults.length);
-  return [...faults.slice(start), ...faults].find(({ nodes }) =>
-    !nodes.some((node) => current?.nodes.includes(node))
+  return [...faults.slice(start), ...faults].find(({ nodes, isolates, needsProof }) =>
+    !nodes.some((node) => current?.nodes.includes(node)) &&
+    !(isolates && current?.needsProof) && !(needsProof && current?.isolates)
   )!;
 }
 
@@ -87,17 +92,41 @@ function postgresFaults(cluster: Cluster, pair: PostgresPair, daemon: Node): Fau
       await world.sleep(ms);
       pair.primary.signal("SIGCONT");
     }),
-    fault("crash the primary and fail over", async (ms) => {
-      await Promise.all([pair.primary.crash(), world.sleep(ms)]);
-      await pair.promote();
-      await pair.rejoin();
-    }),
-    fault("cancel commits and fail over", depose("cancel")),
-    fault("terminate commits and fail over", depose("terminate")),
+    ...cluster.isAsynchronous ? asynchronousPromotions(cluster, pair) : [
+      fault("crash the primary and fail over", async (ms) => {
+        await Promise.all([pair.primary.crash(), world.sleep(ms)]);
+        await pair.promote();
+        await pair.rejoin();
+      }),
+      fault("cancel commits and fail over", depose("cancel")),
+      fault("terminate commits and fail over", depose("terminate")),
+    ],
     cut(cluster, [daemon.name], "everything else", [...CLIENT_HOSTS, ...daemons, ...POSTGRES_HOSTS]),
     cut(cluster, [daemon.name], "PostgreSQL", POSTGRES_HOSTS),
     cut(cluster, [daemon.name], "the other daemons", daemons),
   ];
+}
+
+/** Each lasts less than the guard, and spares the daemons. The simulator has the failovers without a proof. */
+function asynchronousPromotions({ world, daemons }: Cluster, pair: PostgresPair): Fault[] {
+  const promote = async (how: "crash" | "stop", lagMs: number, downMs: number) => {
+    if (lagMs > 0) await pair.stopReplication();
+    await world.sleep(lagMs);
+    await Promise.all([pair.primary[how](), world.sleep(downMs)]);
+    await pair.promote();
+    await pair.rejoin();
+  };
+  const faults: Record<string, Fault["inject"]> = {
+    "switch over": (ms) => promote("stop", 0, ms / 2),
+    "lose commits and fail over": (ms) => promote("crash", ms / 2, ms / 2),
+    "lose commits and fail over twice": async (ms) => {
+      await promote("crash", ms / 4, ms / 4);
+      await promote("crash", ms / 4, ms / 4);
+    },
+  };
+  const nodes = [pair, ...daemons];
+  const all = Object.entries(faults).map(([name, inject]) => ({ name, nodes, needsProof: true, inject }));
+  return [...all, ...all];
 }
 
 function processFaults({ world }: Cluster, nodes: readonly Node[]): Fault[] {
@@ -131,6 +160,7 @@ function cut(
   return {
     name: `cut ${names.join(" and ")} off from ${from}`,
     nodes: [],
+    isolates: ![names, others].some((side) => side.every((name) => CLIENT_HOSTS.includes(name))),
     inject: (ms) => network.cut([names, others], world.sleep(ms)),
   };
 }
@@ -139,6 +169,7 @@ function reset({ network, world, nodes }: Cluster, name: string): Fault {
   return {
     name: `reset the connections of ${name}`,
     nodes: [],
+    isolates: true,
     async inject(ms) {
       for (const endMs = world.nowMs + ms; world.nowMs < endMs; await world.sleep(1_000)) {
         network.reset([[name], [...CLIENT_HOSTS, ...POSTGRES_HOSTS, ...nodes.map((node) => node.name)]]);

@@ -22,7 +22,7 @@ import { RealWorld } from "./world.ts";
 
 const STORES = Object.keys(DAEMON_COUNTS);
 const USAGE = `Usage: deno task chaos [--store ${STORES.join("|")}] [--duration 1m] [--locks N] [--seed N]
-                       [--clients all|${CLIENT_NAMES.join(",")}]`;
+                       [--clients all|${CLIENT_NAMES.join(",")}] [--asynchronous]`;
 /** Mostly the default. The short ones end during long partitions and freezes, with the client connected. */
 const GRACES_MS = [30_000, 30_000, 10_000, 3_000, 0];
 /** The longest faults outlast the cluster's validity period of 10 s, and the short grace periods. */
@@ -33,6 +33,8 @@ const GRANTS_PER_SECOND_MIN = 5;
 
 interface Options {
   readonly store: Store;
+  /** Whether PostgreSQL replicates asynchronously. */
+  readonly isAsynchronous: boolean;
   readonly durationMs: number;
   readonly locks: number;
   readonly seed: number;
@@ -49,6 +51,7 @@ function readOptions(): Options {
       locks: string,
       seed: string,
       clients: string,
+      asynchronous: { type: "boolean", default: false },
       help: { type: "boolean" },
     } as const;
     const { values } = parseArgs({ args: Deno.args, options });
@@ -63,8 +66,17 @@ function readOptions(): Options {
     if (typeof ms !== "number" || !(ms > 0)) throw new Error(`Invalid --duration "${duration}".`);
     if (!/^\d{1,7}$/.test(locks)) throw new Error(`Invalid --locks "${locks}".`);
     if (!/^\d{1,10}$/.test(seed)) throw new Error(`Invalid --seed "${seed}".`);
+    const isAsynchronous = values.asynchronous;
+    if (isAsynchronous && store !== "postgres") throw new Error("--asynchronous requires --store postgres.");
     const clients = chooseClients(values.clients);
-    return { store: store as Store, durationMs: ms, locks: Number(locks), seed: Number(seed), clients };
+    return {
+      store: store as Store,
+      isAsynchronous,
+      durationMs: ms,
+      locks: Number(locks),
+      seed: Number(seed),
+      clients,
+    };
   } catch (error) {
     console.error(`${(error as Error).message}\n${USAGE}`);
     Deno.exit(64);
@@ -123,7 +135,7 @@ class Run {
   constructor(options: Options) {
     this.#options = options;
     this.#world = new RealWorld(options.seed, (line) => this.#history += line);
-    this.#cluster = new Cluster(this.#world, options.store, this.#directory);
+    this.#cluster = new Cluster(this.#world, options.store, this.#directory, options.isAsynchronous);
     this.#background = new BackgroundLocks(this.#world, this.#cluster.routes, options.locks);
     this.#clients = new ClientLoad(this.#world, this.#cluster.routes, options.clients);
   }

@@ -10,7 +10,7 @@ import { STABLE_MS } from "../../server/cluster/takeover_backoff.ts";
 import { ClusterLab } from "../support/etcd/cluster_lab.ts";
 import { eventually } from "../support/eventually.ts";
 import { dropPackets, type NetNamespace, NOBODY, type Port } from "../support/faults/net_namespaces.ts";
-import type { Deployment, Server, Service } from "./deployment.ts";
+import type { Deployment, Server, Service, Undo } from "./deployment.ts";
 import { longestBlockMs } from "./limits.ts";
 import type { Scene } from "./trial.ts";
 
@@ -155,6 +155,13 @@ export async function failOverDatabase(
     sleep(ms - STARTUP_MS).then(() => replica!.promote()),
   ]);
   await replica!.rejoin();
+}
+
+/** Makes replication asynchronous and stops it, so that the replica will know of none of the holders. */
+export async function stallReplica({ useAsynchronousReplication, replica }: Deployment): Promise<Undo> {
+  const undo = await useAsynchronousReplication!();
+  await replica!.stopReplication();
+  return undo;
 }
 
 /** Damages the journal of a server that has crashed, and checks that the server refuses it until a repair. */

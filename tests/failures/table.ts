@@ -24,6 +24,7 @@ import {
   separateFromStore,
   slowActiveHost,
   slowAllHosts,
+  stallReplica,
   takeOver,
   untilBackoffEnds,
   untilCheckPasses,
@@ -375,20 +376,30 @@ const STORE_ROWS: readonly Row[] = [
     })),
   },
   {
-    failure: "PostgreSQL fails over, without that option",
+    failure: "PostgreSQL fails over within 12 s, without that option",
+    heldLocks:
+      "Kept, [if the active server survives](deployment/postgres.md#keep-locks-through-a-failover). " +
+      "A leader may lose its term.",
+    newRequests: "Wait for the new primary.",
+    trials: lasting([2, 12], "a replica that is behind is promoted after no primary", ["postgres"], (ms) => ({
+      keeps: ALL_BUT_LEADERS,
+      mayRefuse: true,
+      pauseMs: { min: ms - 1_500, max: ms + 4_000 },
+      prepare: stallReplica,
+      inject: (scene) => failOverDatabase(scene, ms),
+    })),
+  },
+  {
+    failure: "PostgreSQL takes over 15 s to fail over, without that option",
     heldLocks: "Lost, as after a repair. Holders are warned.",
     newRequests: "Pause for 60 s after the promotion, or for the longest grace period in use.",
     trials: [{
-      title: "a replica that is behind is promoted",
+      title: "a replica that is behind is promoted after no primary for 17 s",
       stores: ["postgres"],
       ...RECOVERY,
-      async prepare(deployment) {
-        const undo = await deployment.useAsynchronousReplication!();
-        // The replica will know of none of the holders.
-        await deployment.replica!.stopReplication();
-        return undo;
-      },
-      inject: (scene) => failOverDatabase(scene, 2_000),
+      pauseMs: { min: 75_000, max: 95_000 },
+      prepare: stallReplica,
+      inject: (scene) => failOverDatabase(scene, 17_000),
     }],
   },
   {

@@ -1,14 +1,15 @@
 // Patroni fails over by itself, in both modes of replication.
-import { equal, ok } from "node:assert/strict";
+import { deepEqual, equal, ok } from "node:assert/strict";
 import { dirname } from "node:path";
 import { EtcdCluster, NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
-import { eventually } from "../../../support/eventually.ts";
+import { eventually, pause } from "../../../support/eventually.ts";
 import { POSTGRES } from "../../../support/fencing/postgres_server.ts";
 import { findProgram, startServer } from "../../../support/fencing/program.ts";
 import { freePorts } from "../../../support/ports.ts";
 import {
   connectToAll,
   LOSSLESS,
+  recoveriesOf,
   startOnPostgres,
   tryToTake,
   untilGranting,
@@ -162,7 +163,7 @@ Deno.test(
 );
 
 Deno.test(
-  "with Patroni's asynchronous mode, a failover ends the locks and pauses the grants",
+  "with Patroni's default mode, a failover that outlasts the guard ends the locks and pauses the grants",
   { ignore },
   async () => {
     await using patroni = new Patroni();
@@ -176,3 +177,44 @@ Deno.test(
     equal(await tryToTake(daemon, "a"), 503);
   },
 );
+
+Deno.test("with Patroni's default mode, ten switchovers under load lose no lock", { ignore }, async () => {
+  await using patroni = new Patroni();
+  await patroni.start(false);
+  await using first = await startOnPostgres(urlOf(patroni.members));
+  await using second = await startOnPostgres(urlOf(patroni.members));
+  await using holder = await connectToAll([second, first]);
+  await using kept = await holder.acquire("kept");
+  let [isOver, holders, lastToken, turns] = [false, 0, 0, 0];
+  const contend = async (daemons: (typeof first)[]) => {
+    await using client = await connectToAll(daemons);
+    while (!isOver) {
+      await using lock = await client.acquire("hot");
+      ok(++holders === 1 && lock.token > lastToken, "there is one holder, and its token has risen");
+      lastToken = lock.token;
+      await pause(2);
+      ok(!lock.signal.aborted, "no lock is lost");
+      holders--;
+      turns++;
+    }
+  };
+  const switchOver = async () => {
+    await eventually(
+      "a replica is seen",
+      async () => (await holder.administrator.health()).postgres?.failoverMax,
+    );
+    for (let index = 0; index < 10; index++) {
+      const [leader, candidate] = [`pg${index % 2}`, `pg${1 - index % 2}`];
+      await patroni.switchOver(leader, candidate);
+      const before = turns;
+      await eventually("the load continues", () => turns > before + 20, SETTLE_MS);
+      await patroni.untilRole(leader, "replica");
+    }
+  };
+  const contenders = [[first, second], [second, first], [first], [second]].map(contend);
+  await Promise.all([switchOver().finally(() => isOver = true), ...contenders]);
+  ok(await kept.verify());
+  equal((await holder.administrator.status()).recovery, undefined);
+  deepEqual(recoveriesOf(first, second), []);
+  equal(first.log.concat(second.log).filter(({ event }) => event === "store.failover").length, 10);
+});
