@@ -10,7 +10,7 @@ import { PASSWORD } from "../support/postgres/server.ts";
 import { type Deployment, repairAt, systemdServer } from "./deployment.ts";
 
 const GUIDE = "deployment/postgres";
-const LOSSLESS = "Keep locks through a failover";
+const LOSSLESS = "With synchronous replication";
 
 export async function deployPostgres(): Promise<Deployment> {
   await using starting = new AsyncDisposableStack();

@@ -365,7 +365,7 @@ const STORE_ROWS: readonly Row[] = [
   },
   {
     failure:
-      "PostgreSQL fails over, with [`--postgres-lossless-failover`](deployment/postgres.md#keep-locks-through-a-failover)",
+      "PostgreSQL fails over, with [`--postgres-lossless-failover`](deployment/postgres.md#with-synchronous-replication)",
     heldLocks: "Kept, if the new primary serves within 20 s. A leader may lose its term.",
     newRequests: "Wait for the new primary.",
     trials: lasting([5, 20], "the database has no primary", ["postgres"], (ms) => ({
