@@ -2,12 +2,14 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { connect } from "../../../../client/mod.ts";
 import { endPause } from "../../../support/daemon/backup.ts";
+import { runCommand } from "../../../support/daemon/command.ts";
 import { RestPeer } from "../../../support/daemon/rest_peer.ts";
 import { eventually, pause } from "../../../support/eventually.ts";
 import {
   connectToAll,
   FAILOVER_MS,
   headIn,
+  LOSSLESS,
   recoveriesOf,
   startOnPostgres,
   tryToTake,
@@ -17,7 +19,7 @@ import {
   untilLost,
 } from "../../../support/postgres/daemons.ts";
 import { PostgresPair } from "../../../support/postgres/pair.ts";
-import { NO_POSTGRES } from "../../../support/postgres/server.ts";
+import { NO_POSTGRES, PostgresServer, ROLE } from "../../../support/postgres/server.ts";
 
 const ignore = NO_POSTGRES !== undefined;
 const DAILY = { every: "24h" };
@@ -170,3 +172,55 @@ Deno.test("only a new process waits for the guard, and holders outlast that", { 
   ok(Date.now() - crashed.writtenAtMs! >= 5_000, "the guard has passed");
   ok(await lock.verify());
 });
+
+Deno.test("status and doctor say what the next failover will cost", { ignore }, async () => {
+  await using pair = new PostgresPair({ isSynchronous: false });
+  await pair.primary.initialize();
+  await using daemon = await startOnPostgres(pair.url);
+  const expect = async (forecast: RegExp) => {
+    const says = async (...argv: string[]) =>
+      forecast.test((await runCommand(daemon.url, argv)).output.replace(/\s+/g, " "));
+    await eventually(`status says ${forecast}`, () => says("status"), FAILOVER_MS, 250);
+    ok(await says("doctor", "--postgres", pair.url));
+  };
+  const restart = async (flag: string) => {
+    daemon.kill("SIGTERM");
+    await daemon.status;
+    await daemon.restart(["--postgres", pair.url, flag]);
+  };
+  await expect(/ends all locks and pauses grants, because the active server has seen no replica/);
+  await pair.rejoin();
+  await expect(/up to 13 s keeps all locks.*--default-grace.*because replication is asynchronous/);
+  await restart("--default-grace=70s");
+  await expect(/up to 32 s keeps all locks/);
+  await restart("--default-grace=2s");
+  await expect(/ends all locks and pauses grants, because --default-grace is too short/);
+  await restart(LOSSLESS);
+  await untilLogged([daemon], /"cluster.active"/);
+  match((await runCommand(daemon.url, ["status"])).output, /keeps all locks, because --postgres-lossless/);
+});
+
+Deno.test(
+  "a switchover by logical replication is a move, which keeps leases reserved",
+  { ignore },
+  async () => {
+    await using blue = await PostgresServer.create({ wal_level: "logical" });
+    await using green = await PostgresServer.create();
+    await using daemon = await startOnPostgres(blue.url);
+    await new RestPeer(daemon).acquire({ name: "lease", ttl: 600_000 });
+    daemon.kill("SIGKILL");
+    await blue.query("create publication locks for all tables");
+    await green.query(
+      `set role ${ROLE}; create table distrilock (key text collate "C" primary key, value bytea)`,
+    );
+    const source = `host=${blue.directory} port=${blue.port} user=postgres dbname=locks`;
+    await green.query(`create subscription locks connection '${source}' publication locks`);
+    const isCopied = async () => (await green.query("select from distrilock")).length > 0;
+    await eventually("the table is copied", isCopied, FAILOVER_MS, 100);
+    await green.query("drop subscription locks");
+    await daemon.restart(["--postgres", green.url]);
+    equal((await untilLogged([daemon], /"store.recovery"/)).cause, "rollback");
+    match((await runCommand(daemon.url, ["status"])).output, /rollback or move of the store/);
+    deepEqual([await tryToTake(daemon, "lease"), await tryToTake(daemon, "free")], [423, 503]);
+  },
+);
