@@ -17,8 +17,8 @@ import { ancestors, isAtOrAbove } from "../server/lock/paths.ts";
 import type { Claim, ListedClaim } from "./messages.ts";
 import { agentName, asLine } from "./text.ts";
 
-/** The grace period is long enough for a server restart. */
-const CLIENT_OPTIONS = { name: "agents", grace: 30_000, connectTimeout: 5_000 };
+/** The operator makes the default grace period long enough for a restart or failover. */
+const CLIENT_OPTIONS = { name: "agents", defaultGrace: true, connectTimeout: 5_000 };
 /** A short wait notifies the holder, and gives its daemon time to hand over an idle claim. */
 const WAIT_MS = 500;
 /** Requests in flight. With hundreds, the last would time out while the server works on the first. */

@@ -6,7 +6,7 @@
  */
 import { isAbsolute } from "node:path";
 import type { Client } from "../client/typescript/client.ts";
-import { type ConnectOptions, connectWith, GRACE_MS_DEFAULT } from "../client/typescript/connect.ts";
+import { type ConnectOptions, connectWith } from "../client/typescript/connect.ts";
 import { ConnectionError } from "../client/typescript/errors.ts";
 import { checkDenoVersion } from "./runtime/system_error.ts";
 
@@ -21,7 +21,8 @@ export interface DirectoryOptions extends
   > {
   /**
    * How long this process has to reconnect when the directory's daemon is replaced. That needs the event
-   * loop, so set it above your longest blocking operation. Default: 30 s.
+   * loop, so set it above your longest blocking operation. Default: the daemon's `--default-grace`,
+   * normally 30 s.
    */
   readonly grace?: ConnectOptions["grace"];
   /** Path of the C library; found automatically by default. */
@@ -74,7 +75,7 @@ export async function openDirectory(directory: string, options: DirectoryOptions
   if (checkDenoVersion() && !Deno.build.standalone) {
     throw new Error(`Cannot open ${directory}: ${checkDenoVersion()}`);
   }
-  const { libc, noLockFiles, keepLockFiles, force, grace = GRACE_MS_DEFAULT, ...clientOptions } = options;
+  const { libc, noLockFiles, keepLockFiles, force, ...clientOptions } = options;
   const flags = libc === undefined ? [] : [`--libc=${libc}`];
   if (noLockFiles) flags.push("--no-lock-files");
   if (keepLockFiles) flags.push("--keep-lock-files");
@@ -86,7 +87,8 @@ export async function openDirectory(directory: string, options: DirectoryOptions
   const { directoryDialer } = await import("./directory_dialer.ts");
   const dial = directoryDialer(path, flags);
   try {
-    return await connectWith(ADDRESS, { ...clientOptions, grace, unref: true }, { dial });
+    const defaultGrace = options.grace === undefined || undefined;
+    return await connectWith(ADDRESS, { ...clientOptions, unref: true }, { dial, defaultGrace });
   } catch (error) {
     if (error instanceof ConnectionError) {
       error.message = error.message.replace(/^Cannot connect to \S+/, () => `Cannot open ${directory}:`);

@@ -194,7 +194,7 @@ const RUN_OPTIONS: readonly OptionSpec[] = [
     name: "grace",
     value: "TIME",
     help:
-      "How long the server keeps the lock after it last heard from this command; 0 releases it at a disconnect (default 30s, up to 10m for once; raised to cover 4 times --kill-after)",
+      "How long the server keeps the lock after it last heard from this command; 0 releases it at a disconnect (default the server's --default-grace, normally 30s; raised to up to 10m for once, and to cover 4 times --kill-after)",
   },
   {
     name: "ttl",

@@ -34,7 +34,14 @@ import {
   withExactBytes,
 } from "./child.ts";
 import { EXIT_CODE_BY_ERROR, EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
-import { fitToGuarantee, type LockPlan, type LockTimes, readLeadPlan, readLockPlan } from "./lock_options.ts";
+import {
+  fitTimes,
+  fitToGuarantee,
+  type LockPlan,
+  type LockTimes,
+  readLeadPlan,
+  readLockPlan,
+} from "./lock_options.ts";
 import { checkNesting, describeEnclosing, findShared, withEnclosing } from "./nesting.ts";
 import { durationText } from "../protocol/duration.ts";
 import { describe, holderText, printMessage, quoteNames } from "./output.ts";
@@ -187,13 +194,16 @@ const NOT_RUN: ReadonlySet<number> = new Set([EXIT_CODES.notExecutable, EXIT_COD
 
 /** Returns the client options of a command that runs a child under a lock. */
 export function connectOptions(
-  { times, everyMs, isQuiet }: LockPlan,
+  { givenTimes, everyMs, isQuiet }: LockPlan,
   { waiting }: CommandSignals,
 ): ClientOptions {
   const connectTimeout = defaultConnectTimeout(everyMs);
   // `once` is expected to wait out a daemon outage. Stay quiet, because cron mails any output.
   isQuiet ||= everyMs !== undefined;
-  return { grace: times.graceMs, reconnect: true, signal: waiting, connectTimeout, isQuiet };
+  const defaultGrace = givenTimes.graceMs === undefined;
+  // Leave out the usual default, because the server's may be shorter.
+  const grace = fitTimes(givenTimes, 0).graceMs;
+  return { grace, defaultGrace, reconnect: true, signal: waiting, connectTimeout, isQuiet };
 }
 
 const EXIT_SIGNALS: readonly NodeJS.Signals[] = ["SIGINT", "SIGTERM", "SIGQUIT", "SIGBREAK"];
@@ -491,9 +501,10 @@ function reportNotAcquired(error: LockError, { notAcquiredCode, isQuiet }: LockP
 }
 
 /** Fits the plan's timing to the lock's validity, and warns if that shortens the cleanup time. */
-function fittedTimes({ lock: { guarantee }, plan }: HeldRun, guaranteedMs: number): LockTimes {
-  const times = fitToGuarantee(plan.times, { guarantee, guaranteedMs });
-  if (times.killAfterMs < plan.times.killAfterMs && plan.onLost !== "ignore") {
+function fittedTimes({ client, lock, plan }: HeldRun, guaranteedMs: number): LockTimes {
+  const planned = fitTimes(plan.givenTimes, client.sessionOf(lock)?.hello.grace);
+  const times = fitToGuarantee(planned, { guarantee: lock.guarantee, guaranteedMs });
+  if (times.killAfterMs < planned.killAfterMs && plan.onLost !== "ignore") {
     const cleanupTime = durationText(times.killAfterMs);
     printMessage(`With --grace 0, the command has only ${cleanupTime} to exit if the connection is lost.`);
   }

@@ -11,10 +11,10 @@
  *
  * @module
  */
-import { GRACE_MS_DEFAULT } from "../typescript/connect.ts";
 import { roundedUp } from "../typescript/expiry_timer.ts";
 import { FAILOVER_MS_DEFAULT, FAILOVER_MS_MIN, termTimes } from "../typescript/leadership.ts";
 import {
+  GRACE_MS_DEFAULT,
   LABELS_MAX,
   LIFE_MS_MAX,
   LIFE_MS_MIN,
@@ -53,7 +53,9 @@ export interface LockPlan {
   readonly isQuiet: boolean;
   /** What happens to the command when its lock is lost. */
   readonly onLost: "term" | "kill" | "ignore";
+  /** Assumes the usual default grace period. {@link fitTimes} adapts {@link givenTimes} to the server's. */
   readonly times: LockTimes;
+  readonly givenTimes: GivenTimes;
   /** The approximate period of `once`, for default timeouts. Undefined for other commands. */
   readonly everyMs: number | undefined;
   /** The command and its arguments. */
@@ -84,6 +86,15 @@ export function readLockPlan(args: ParsedArgs, tail: readonly string[] = args.ta
     );
   };
   const everyMs = time("every", LIFE_MS_MIN) ?? shortestPeriodMs(args.texts("schedule"));
+  const givenTimes = {
+    isGraceful: onLost === "term",
+    graceMs: time("grace"),
+    killAfterMs: time("kill-after"),
+    ttlMs: roundedUp(time("ttl", 1)),
+    maxHoldMs: roundedUp(time("max-hold", 1)),
+    atLeastMs: time("at-least"),
+    everyMs,
+  };
   return {
     names,
     mode: parseMode(args.text("mode") ?? "EX")!,
@@ -100,15 +111,8 @@ export function readLockPlan(args: ParsedArgs, tail: readonly string[] = args.ta
     isQuiet: args.has("quiet"),
     onLost,
     everyMs,
-    times: fitTimes({
-      isGraceful: onLost === "term",
-      graceMs: time("grace"),
-      killAfterMs: time("kill-after"),
-      ttlMs: roundedUp(time("ttl", 1)),
-      maxHoldMs: roundedUp(time("max-hold", 1)),
-      atLeastMs: time("at-least"),
-      everyMs,
-    }),
+    times: fitTimes(givenTimes),
+    givenTimes,
     command: [program, ...programArgs],
   };
 }
@@ -130,8 +134,9 @@ export function readLeadPlan(args: ParsedArgs): { readonly plan: LockPlan; reado
   }
   const { ttlMs, renewEveryMs } = termTimes(failover);
   const killAfterMs = givenKillAfterMs ?? 2 * renewEveryMs;
-  const times = fitTimes({ isGraceful: true, graceMs: ttlMs, ttlMs, killAfterMs });
-  return { plan: { ...readLockPlan(args), times }, failover };
+  const givenTimes = { isGraceful: true, graceMs: ttlMs, ttlMs, killAfterMs };
+  const times = fitTimes(givenTimes);
+  return { plan: { ...readLockPlan(args), times, givenTimes }, failover };
 }
 
 /**
@@ -218,7 +223,7 @@ const ONCE_GRACE_MS_DEFAULT = 600_000;
 /** A shorter grace period leaves no time to reconnect or to terminate the command. */
 const GRACE_MS_MIN = 1_000;
 /**
- * Default delay between SIGTERM and SIGKILL. It is what remains of the default grace period after an outage
+ * Default delay between SIGTERM and SIGKILL. It is what remains of a grace period of 30 s after an outage
  * of 20 s, which a holder must survive, up to 3 s since the last ping, 2 s to reconnect, and the margins.
  */
 const KILL_AFTER_MS_DEFAULT = 3_000;
@@ -263,7 +268,8 @@ export type GivenTimes =
   };
 
 /**
- * Fills in unspecified durations with defaults that are consistent with the specified ones.
+ * Fills in unspecified durations with defaults that are consistent with the specified ones, and with
+ * the server's default grace period.
  *
  * ```ts
  * import { equal } from "node:assert/strict";
@@ -271,14 +277,19 @@ export type GivenTimes =
  * equal(fitTimes({ isGraceful: true, graceMs: 6_000 }).killAfterMs, 1_500);
  * equal(fitTimes({ isGraceful: true, killAfterMs: 30_000 }).graceMs, 120_000);
  * equal(fitTimes({ isGraceful: true, everyMs: 72_000_000 }).graceMs, 600_000);
+ * equal(fitTimes({ isGraceful: true }, 2_000).killAfterMs, 500);
  * ```
  *
  * @throws {UsageError} if a specified duration is too short or conflicts with another.
  */
-export function fitTimes({ isGraceful, ttlMs, maxHoldMs, atLeastMs, ...given }: GivenTimes): LockTimes {
+export function fitTimes(
+  { isGraceful, ttlMs, maxHoldMs, atLeastMs, ...given }: GivenTimes,
+  defaultGraceMs = GRACE_MS_DEFAULT,
+): LockTimes {
   const cleanUpMs = isGraceful ? given.killAfterMs ?? 0 : 0;
   const graceMs = given.graceMs ?? Math.max(
-    GRACE_MS_DEFAULT,
+    GRACE_MS_MIN,
+    defaultGraceMs,
     Math.min(ONCE_GRACE_MS_DEFAULT, Math.floor((given.everyMs ?? 0) / 4)),
     cleanUpMs * GRACE_FACTOR,
   );

@@ -53,6 +53,8 @@ export type ClientOptions =
   & {
     /** The command acquires no locks, so a draining daemon still accepts it. */
     readonly queryOnly?: boolean;
+    /** Raises `grace` to the server's default. */
+    readonly defaultGrace?: boolean;
     /** See {@link reportIfSlow}. */
     readonly isQuiet?: boolean;
     /** Compares the stores of all servers even if the command is `queryOnly`. */
@@ -79,7 +81,7 @@ export async function withClientOf<T>(
  */
 export async function connectTo(
   { addresses, accessKey, ca, connectTimeoutMs }: Servers,
-  { queryOnly, isQuiet, comparesStores, ...options }: ClientOptions,
+  { queryOnly, defaultGrace, isQuiet, comparesStores, ...options }: ClientOptions,
 ): Promise<ConnectedClient> {
   const host = hostname();
   // The user name shows waiters whom to contact about a lock.
@@ -96,7 +98,7 @@ export async function connectTo(
     ca,
     ...options,
     connectTimeout: connectTimeoutMs ?? options.connectTimeout ?? LOCK_CONNECT_TIMEOUT_MS,
-  }, { queryOnly: queryOnly || undefined, omitsAdvice: true });
+  }, { queryOnly: queryOnly || undefined, defaultGrace: defaultGrace || undefined, omitsAdvice: true });
   const isSurveyed = addresses.length > 1 && (!queryOnly || comparesStores);
   const survey = new StoreSurvey(isSurveyed ? addresses : [], { client: profile, accessKey, ca });
   try {

@@ -21,8 +21,14 @@ import (
 const (
 	defaultPort           = "13123"
 	defaultServer         = "distrilock://127.0.0.1"
-	defaultGrace          = 30 * time.Second
 	defaultConnectTimeout = 10 * time.Second
+)
+
+const (
+	// serverGrace, as the grace period of a session, leaves the choice to the server [P-197].
+	serverGrace time.Duration = -2
+	// fallbackGrace replaces serverGrace at a server without --default-grace.
+	fallbackGrace = 30 * time.Second
 )
 
 // NoGrace, as [Config.Grace], ends all locks as soon as the connection drops. The server may then grant a
@@ -51,7 +57,7 @@ type Config struct {
 	Prefix string
 	// Grace is how long the server keeps locks and queue positions after it last heard from the client, and
 	// therefore also how long a crashed or frozen client blocks others. It is at least 1 s, or NoGrace. The
-	// server may lower it. Default: 30 s.
+	// server may lower it. Default: the server's --default-grace, normally 30 s.
 	Grace time.Duration
 	// ConnectTimeout is how long a call waits for a server to become reachable. Default: 10 s.
 	ConnectTimeout time.Duration
@@ -64,7 +70,7 @@ type settings struct {
 	servers        []server
 	identity       ClientProfile
 	prefix         string
-	grace          time.Duration // 0 for none
+	grace          time.Duration // 0 for none, or serverGrace
 	connectTimeout time.Duration
 	logger         *slog.Logger // nil for the default, which the program may replace later
 	tls            *tls.Config
@@ -83,10 +89,14 @@ func (c Config) resolve() (*settings, error) {
 	s := &settings{
 		identity:       ClientProfile{Name: cmp.Or(c.Name, filepath.Base(os.Args[0])), Host: host, PID: os.Getpid()},
 		prefix:         c.Prefix,
-		grace:          max(cmp.Or(c.Grace, defaultGrace), 0),
+		grace:          max(c.Grace, 0),
 		connectTimeout: cmp.Or(c.ConnectTimeout, defaultConnectTimeout),
 		logger:         c.Logger,
 		tls:            cmp.Or(c.TLS.Clone(), &tls.Config{}),
+	}
+
+	if c.Grace == 0 {
+		s.grace = serverGrace
 	}
 
 	addresses := c.Servers

@@ -66,7 +66,7 @@ func (c *Client) electionOptions(opts []Option) (*options, error) {
 	o.isCampaign, o.Kind = true, "leader"
 	o.renewEvery = failover / renewalsPerFailover
 	o.TTL = toMillis(failover - o.renewEvery)
-	if o.grace > 0 { // Leadership outlasts an outage only as long as its session does.
+	if o.grace != 0 { // Leadership outlasts an outage only as long as its session does.
 		o.grace = o.TTL.duration()
 	}
 	return o, nil

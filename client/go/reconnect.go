@@ -43,11 +43,15 @@ func (s *session) run() {
 // open returns a connection with a new session, or nil once the session has ended.
 func (s *session) open() *conn {
 	targets := s.client.targets(s.client.lastServer.Load(), true)
-	hello := helloRequest{Client: &s.client.cfg.identity, Grace: toMillis(s.grace)}
+	hello := helloRequest{Client: &s.client.cfg.identity, Grace: toMillis(max(s.grace, 0))}
+	hello.DefaultGrace = s.grace == serverGrace
 	for round := 0; ; round++ {
 		rejections := 0
 		for _, t := range targets {
 			cn, err := s.dial(t, hello)
+			if hello.DefaultGrace && codeOf(err) == codeBadRequest {
+				cn, err = s.dial(t, helloRequest{Client: hello.Client, Grace: toMillis(fallbackGrace)})
+			}
 			if err == nil {
 				preferOthers := cn.hello.StoreUnavailable && round == 0 && len(targets) > 1 // [P-106]
 				guaranteesNothing := cn.hello.ValidFor != nil && *cn.hello.ValidFor == 0

@@ -166,14 +166,15 @@ func (w *wireError) err() error {
 }
 
 type helloRequest struct {
-	ID        int64          `json:"id"`
-	Op        string         `json:"op"`
-	Version   int            `json:"version"`
-	AccessKey string         `json:"accessKey,omitempty"`
-	Client    *ClientProfile `json:"client,omitempty"`
-	Grace     millis         `json:"grace,omitempty"`
-	Resume    *resumeToken   `json:"resume,omitempty"`
-	QueryOnly bool           `json:"queryOnly,omitempty"`
+	ID           int64          `json:"id"`
+	Op           string         `json:"op"`
+	Version      int            `json:"version"`
+	AccessKey    string         `json:"accessKey,omitempty"`
+	Client       *ClientProfile `json:"client,omitempty"`
+	Grace        millis         `json:"grace,omitempty"`
+	DefaultGrace bool           `json:"defaultGrace,omitempty"`
+	Resume       *resumeToken   `json:"resume,omitempty"`
+	QueryOnly    bool           `json:"queryOnly,omitempty"`
 }
 
 type resumeToken struct {

@@ -175,13 +175,13 @@ function readRequest(reader: Reader, fields: Draft): object {
       checkMinimumHold(readFields(reader, fields));
       return fields;
     case "hello": {
-      const { id, op, version, client, grace, resume } = fields;
+      const { id, op, version, resume } = fields;
       // Another protocol version may have different fields. Skip them, since the hello is rejected anyway
       // [P-10].
       if (isVersion(version) && !isSupportedVersion(version)) return { id, op, version };
-      if (resume !== undefined && (client !== undefined || grace !== undefined)) {
-        const field = client === undefined ? "grace" : "client";
-        throw new FieldFault(field, "cannot be changed when resuming a session");
+      const fixed = ["client", "grace", "defaultGrace"].find((field) => fields[field] !== undefined);
+      if (resume !== undefined && fixed) {
+        throw new FieldFault(fixed, "cannot be changed when resuming a session");
       }
       return readFields(reader, fields);
     }

@@ -105,3 +105,9 @@ export const BACKUP_CHUNK_BYTES = 32_768;
  * them.
  */
 export const FLOOR_MAX = 2 ** 52;
+
+/**
+ * The default of `--default-grace`. A holder outlasts 20 s of server outage or blocked thread, and a dead one
+ * blocks others for this long.
+ */
+export const GRACE_MS_DEFAULT = 30_000;

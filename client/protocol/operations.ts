@@ -166,7 +166,9 @@ export const OPERATIONS = {
       client: "profile?",
       /** Requested grace period in ms. If absent or 0, the session ends with its connection. */
       grace: "grace?",
-      /** The session to resume; then `client` and `grace` must be absent. */
+      /** Raises the requested grace period to the server's default ([P-197]). */
+      defaultGrace: "flag?",
+      /** The session to resume; then the fields that describe a new session must be absent. */
       resume: "resume?",
       /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
       queryOnly: "flag?",

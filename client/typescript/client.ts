@@ -742,7 +742,7 @@ export class Client extends Requester implements AsyncDisposable {
   }
 
   /** @internal Returns the session that holds a lock, or undefined if the session has ended. */
-  sessionOf({ session }: Lock): Pick<Session, "guaranteedMs"> | undefined {
+  sessionOf({ session }: Lock): Pick<Session, "guaranteedMs" | "hello"> | undefined {
     return this.#failover.sessions.find(({ hello }) => hello.session === session);
   }
 
@@ -1029,10 +1029,11 @@ export class Client extends Requester implements AsyncDisposable {
     const [options = {}, body] = rest.length === 1 ? [{}, rest[0]] : rest;
     const { ttlMs } = termTimes(checkedOptions<LeadOptions>(options, LEAD_OPTIONS).failover);
     warnOfUnits(options);
-    const { graceMs = ttlMs } = this.#failover;
+    const { graceMs } = this.#failover;
     // Leadership outlasts an outage only as long as its session does, so it gets one with a fitting grace
     // period.
-    const candidate = graceMs === ttlMs ? this : new Client(this.#failover.fork(ttlMs), this.#defaults);
+    const isFitting = graceMs === 0 || graceMs === ttlMs;
+    const candidate = isFitting ? this : new Client(this.#failover.fork(ttlMs), this.#defaults);
     try {
       const work = rejectGenerators(body);
       const enclosed: TermBody = (term) => runEnclosed(this.#failover, term.lock, () => work(term));

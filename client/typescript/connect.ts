@@ -22,8 +22,6 @@ const CONNECT_MS_DEFAULT = 10_000;
 const CONNECT_MS_MAX = 2 ** 31 - 1;
 /** Minimum grace period. A shorter period would be dominated by network latency. */
 const GRACE_MS_MIN = 1_000;
-/** A holder outlasts 20 s of server outage or blocked thread, and a dead one blocks others for this long. */
-export const GRACE_MS_DEFAULT = 30_000;
 /** How long an exiting process gives its renewal worker to send the `bye`. */
 const WORKER_EXIT_MS = 100;
 
@@ -57,7 +55,8 @@ export interface ClientOptions {
    * heard from the client, connected or not. Until then it keeps its locks and queue positions, and new lock
    * requests wait for the reconnect. The client signals the loss shortly before that.
    *
-   * Default: 30 s. With 0, locks are lost as soon as the connection drops.
+   * Default: the server's `--default-grace`, normally 30 s. With 0, locks are lost as soon as the connection
+   * drops.
    */
   readonly grace?: Duration | undefined;
   /**
@@ -107,6 +106,8 @@ export interface ConnectOptions extends ClientOptions {
 export interface ConnectInternals {
   /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
   readonly queryOnly: true | undefined;
+  /** Raises `grace` to the server's default. */
+  readonly defaultGrace: true | undefined;
   /** Keeps advice about the library's options out of loss messages and warnings. */
   readonly omitsAdvice: boolean;
   /** Ends the session when the process exits. The CLI does not, because its command may still be running. */
@@ -148,8 +149,7 @@ export function createClient(options?: ClientOptions): Client;
  */
 export function createClient(urls: Addresses | undefined, options?: ClientOptions): Client;
 export function createClient(first?: Addresses | ClientOptions, second?: ClientOptions): Client {
-  const [urls, options] = withDefaults(first, second);
-  const internals = { releaseOnExit: true };
+  const [urls, options, internals] = withDefaults(first, second);
   return clientOf(new Failover(failoverOptions(urls, options, internals)), options, internals);
 }
 
@@ -174,14 +174,14 @@ export async function connect(
   first?: Addresses | ConnectOptions,
   second?: ConnectOptions,
 ): Promise<ConnectedClient> {
-  return await connectWith(...withDefaults(first, second), { releaseOnExit: true });
+  return await connectWith(...withDefaults(first, second));
 }
 
 /** Sorts out the optional first argument, and adds the defaults that come from the process. */
 function withDefaults(
   first: Addresses | ConnectOptions | undefined,
   second: ConnectOptions = {},
-): [Addresses, ConnectOptions] {
+): [Addresses, ConnectOptions, Partial<ConnectInternals>] {
   const isOptions = Object.prototype.toString.call(first) === "[object Object]";
   const urls = isOptions ? undefined : first as Addresses | undefined;
   const options = checkedOptions(isOptions ? first as ConnectOptions : second);
@@ -191,10 +191,9 @@ function withDefaults(
     ...options,
     name: options.name ?? programName(),
     host: options.host ?? hostName(),
-    grace: options.grace ?? GRACE_MS_DEFAULT,
     accessKey: options.accessKey ?? fileReader("DISTRILOCK_ACCESS_KEY_FILE") ?? config?.accessKey,
     ca: options.ca ?? fileReader("DISTRILOCK_CA_FILE") ?? config?.ca,
-  }];
+  }, { releaseOnExit: true, defaultGrace: options.grace === undefined || undefined }];
 }
 
 /**
@@ -218,7 +217,7 @@ function clientOf(
   { reason, labels }: ClientOptions,
   internals: Partial<ConnectInternals>,
 ): Client {
-  if (internals.releaseOnExit && failover.graceMs) {
+  if (internals.releaseOnExit && failover.graceMs !== 0) {
     void failover.closed.then(onExit(() => endSessions(failover)));
   }
   return new Client(failover, { reason, labels });
@@ -257,6 +256,7 @@ function failoverOptions(
       client: { name, host, pid },
       accessKey,
       graceMs,
+      defaultGrace: internals.defaultGrace,
       queryOnly: internals.queryOnly,
       omitsAdvice: internals.omitsAdvice,
     },

@@ -79,7 +79,7 @@ export interface FailoverOptions {
   /** Client details sent in the hello of each session. */
   readonly helloFields: Pick<
     SessionOptions,
-    "client" | "accessKey" | "graceMs" | "queryOnly" | "omitsAdvice"
+    "client" | "accessKey" | "graceMs" | "defaultGrace" | "queryOnly" | "omitsAdvice"
   >;
   /** See `ConnectOptions.prefix`. */
   readonly prefix?: string | undefined;
@@ -224,9 +224,10 @@ export class Failover implements SessionEvents {
     return this.#options.helloFields.omitsAdvice === true;
   }
 
-  /** The requested grace period, if any. */
+  /** The requested grace period: 0 for none, or undefined if the server chooses it. */
   get graceMs(): number | undefined {
-    return this.#options.helloFields.graceMs;
+    const { graceMs = 0, defaultGrace } = this.#options.helloFields;
+    return defaultGrace ? undefined : graceMs;
   }
 
   /** The client that this one was forked from, or else this one. */
@@ -240,7 +241,7 @@ export class Failover implements SessionEvents {
 
   /** Returns a second client for the same servers with another grace period. It closes with this one. */
   fork(graceMs: number): Failover {
-    const helloFields = { ...this.#options.helloFields, graceMs };
+    const helloFields = { ...this.#options.helloFields, graceMs, defaultGrace: undefined };
     const onClosed = () => void this.#forks.delete(fork);
     const fork = new Failover({ ...this.#options, helloFields, onClosed }, this);
     const state = this.#state;

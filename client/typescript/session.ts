@@ -29,7 +29,7 @@ import { Locks } from "./locks.ts";
 import type { LockSession } from "./session_lock.ts";
 import { removePrefix } from "./prefix.ts";
 import { isErrorCode } from "../protocol/codes.ts";
-import { MISSED_BEATS_MAX } from "../protocol/limits.ts";
+import { GRACE_MS_DEFAULT, MISSED_BEATS_MAX } from "../protocol/limits.ts";
 import type { ClientProfile, HelloResponse, Push, Resume, ServerMessage } from "../protocol/messages.ts";
 import { PROTOCOL_VERSION } from "../protocol/version.ts";
 import type { OpenTransport, RenewalId, Renewer } from "./transport/transport.ts";
@@ -55,8 +55,10 @@ export interface SessionOptions {
   readonly prefix?: string | undefined;
   readonly client: { readonly [K in keyof ClientProfile]?: ClientProfile[K] | undefined };
   readonly accessKey?: AccessKey | undefined;
-  /** Requested grace period. If undefined, the session ends with its connection. */
+  /** Requested grace period. Without one, the session ends with its connection. */
   readonly graceMs?: number | undefined;
+  /** Raises {@link graceMs} to the server's default. */
+  readonly defaultGrace?: true | undefined;
   /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
   readonly queryOnly?: true | undefined;
   /** See `ConnectInternals.omitsAdvice`. */
@@ -136,8 +138,15 @@ export class Session implements ConnectionListener, LockSession {
     signal: AbortSignal,
   ): Promise<Session> {
     const session = new Session(options);
-    const { client, graceMs: grace, queryOnly } = options;
-    await session.#handshake(openTransport, { client, grace, queryOnly }, signal);
+    const { client, graceMs: grace, defaultGrace, queryOnly } = options;
+    try {
+      await session.#handshake(openTransport, { client, grace, defaultGrace, queryOnly }, signal);
+    } catch (error) {
+      // A server without `--default-grace` rejects the field ([P-197]).
+      if (!(defaultGrace && error instanceof LockError && error.code === "BAD_REQUEST")) throw error;
+      const fields = { client, grace: Math.max(grace ?? 0, GRACE_MS_DEFAULT), queryOnly };
+      await session.#handshake(openTransport, fields, signal);
+    }
     return session;
   }
 

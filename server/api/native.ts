@@ -235,9 +235,15 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     return false;
   }
 
-  #open({ id, client, grace, queryOnly }: Checked<"hello">, access: Access): void {
+  #open({ id, client, grace, defaultGrace, queryOnly }: Checked<"hello">, access: Access): void {
     if (!this.#admit(id, access)) return;
-    const options = { access, graceMs: grace, transport: this.#channel.transport, isQueryOnly: queryOnly };
+    const options = {
+      access,
+      graceMs: grace,
+      hasDefaultGrace: defaultGrace,
+      transport: this.#channel.transport,
+      isQueryOnly: queryOnly,
+    };
     const session = this.#session = this.#options.sessions.open(
       this,
       clientProfile(this.#channel, client),

@@ -4,7 +4,12 @@
  *
  * @module
  */
-import { FRAME_BYTES_MAX_DEFAULT, LIFE_MS_MAX, WAIT_MS_MAX } from "../../client/protocol/limits.ts";
+import {
+  FRAME_BYTES_MAX_DEFAULT,
+  GRACE_MS_DEFAULT,
+  LIFE_MS_MAX,
+  WAIT_MS_MAX,
+} from "../../client/protocol/limits.ts";
 
 /** A configurable limit's default, range and `--help` text. */
 type LimitRule = readonly [initial: number, min: number, max: number, help: string];
@@ -30,16 +35,17 @@ export const LIMIT_RULES = {
   locksPerSessionMax: [10_000, 1, COUNT_MAX, "Maximum names that one session holds or waits for"],
   /** A peer is considered dead after three intervals of silence [P-17]. */
   heartbeatMs: [15_000, 0, HEARTBEAT_MS_MAX, "Idle time before a heartbeat is sent; 0 disables heartbeats"],
-  /**
-   * Longer grace periods are clamped to this value, and 0 disables them [P-15]. A longer minimum hold fails
-   * with `LIMIT` [P-100].
-   */
+  /** Granted to a hello with `defaultGrace` [P-197]. A recovery pauses grants for at least this long. */
   defaultGraceMs: [
-    30_000,
+    GRACE_MS_DEFAULT,
     1_000,
     LIFE_MS_MAX,
     "Grace period of the clients that set none. On PostgreSQL, use over twice your failover time",
   ],
+  /**
+   * Longer grace periods are clamped to this value, and 0 disables them [P-15]. A longer minimum hold fails
+   * with `LIMIT` [P-100].
+   */
   graceMsMax: [86_400_000, 0, LIFE_MS_MAX, "Maximum time that a session keeps its locks after a disconnect"],
   /**
    * Two quotas of this size bound the journal, so that a takeover can restore it: one for values, and one for

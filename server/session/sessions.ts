@@ -177,7 +177,9 @@ export class Sessions {
    */
   open(listener: SessionListener, client: ClientProfile | undefined, options: OpenOptions): Session {
     const { access, transport = "tcp", lease, isQueryOnly = false } = options;
-    const graceMs = Math.min(options.graceMs ?? 0, this.#options.limits.graceMsMax);
+    const { defaultGraceMs, graceMsMax } = this.#options.limits;
+    const requestedMs = Math.max(options.graceMs ?? 0, options.hasDefaultGrace ? defaultGraceMs : 0);
+    const graceMs = Math.min(requestedMs, graceMsMax);
     if (!this.drain.accepts(listener, { graceMs, transport, isQueryOnly })) throw new Refusal(SHUTTING_DOWN);
     // The limit is only checked on open, because a granted grace period is always honored. Detached sessions
     // can therefore exceed the limit by up to the number of connections.
@@ -548,6 +550,7 @@ export interface SessionsOptions {
   /** Returns a secret that cannot be guessed. */
   readonly newSecret: () => string;
   readonly limits: WatchesOptions["limits"] & {
+    readonly defaultGraceMs: number;
     readonly graceMsMax: number;
     readonly detachedSessionsMax: number;
     readonly lossesPerSessionMax: number;
@@ -578,6 +581,8 @@ export interface OpenOptions {
   readonly access: Access;
   /** The requested grace period. */
   readonly graceMs?: number | undefined;
+  /** Whether to raise {@link graceMs} to the server's default. */
+  readonly hasDefaultGrace?: boolean | undefined;
   /** The connection's transport. Defaults to "tcp". */
   readonly transport?: string;
   /** Whether the session is for queries or administration, and so is accepted during a drain. */

@@ -864,6 +864,42 @@ scenario(
   },
 );
 
+/** Returns the grace period of the session that holds a name. */
+async function graceOfHolder(rival: Client, name: string): Promise<number | undefined> {
+  const { held: [holder] } = await rival.who(name);
+  const sessions = await Array.fromAsync(rival.administrator.sessions());
+  return sessions.find(({ session }) => session === holder!.session)!.grace;
+}
+
+scenario("[P-197] a client uses the server's default grace period, and times its loss by it", {
+  needs: "sessions",
+}, async (stage) => {
+  const { driver, rival, relay } = await stage.startWithRelay(["--default-grace=3s"]);
+  const lock = driver.acquire("a");
+  await lock.succeeds();
+  equal(await graceOfHolder(rival, "a"), 3_000);
+  relay.partition();
+  await rival.acquire("a", PROMPTLY);
+  ok(lock.isLost);
+});
+
+scenario("[P-197] a leader's grace period does not depend on the server's default", {
+  needs: "elections",
+}, async (stage) => {
+  const { driver, rival } = await stage.startWithRelay(["--default-grace=2m"]);
+  await driver.send("lead", { ...ELECTION, failoverMs: 15_000 }).event("elected");
+  equal(await graceOfHolder(rival, "leader"), 14_000);
+});
+
+scenario("[P-197] a client asks for 30 s if the server has no default grace period", {
+  needs: "sessions",
+}, async (stage) => {
+  const { driver, rival, relay } = await stage.startWithRelay(["--default-grace=2m"]);
+  relay.hideField("defaultGrace");
+  await driver.acquire("a", { waitMs: 0 }).succeeds();
+  equal(await graceOfHolder(rival, "a"), 30_000);
+});
+
 scenario(
   "a leader that is cut off stops first, and campaigns again",
   { needs: "elections" },

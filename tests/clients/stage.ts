@@ -47,8 +47,8 @@ export class Stage implements AsyncDisposable {
   }
 
   /** Like {@link start}, but the driver connects through a proxy that can inject faults. */
-  async startWithRelay(): Promise<{ relay: Relay; driver: Driver; rival: Client }> {
-    const server = await this.server();
+  async startWithRelay(flags: string[] = []): Promise<{ relay: Relay; driver: Driver; rival: Client }> {
+    const server = await this.server(unusedPorts(), ["--no-lock-files", ...flags]);
     const relay = this.#resources.use(await Relay.open(server.tcpPort));
     const driver = await this.driver([{ tcpPort: relay.port, httpPort: relay.port }]);
     return { relay, driver, rival: this.rival(server) };

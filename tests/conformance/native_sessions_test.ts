@@ -4,6 +4,8 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { eventually } from "../support/eventually.ts";
 import { openResumable, resumeSession, untilDetached } from "../support/daemon/resumable_sessions.ts";
 import { rule } from "../support/daemon/protocol_fixture.ts";
+import { startDaemon } from "../support/daemon/daemon.ts";
+import { connectRaw } from "../support/daemon/raw_peer.ts";
 import { withLimit } from "../support/daemon/limits.ts";
 
 rule(
@@ -20,6 +22,24 @@ rule(
     equal((await peer.request({ id: 1, op: "hello", version: 1, grace: -1 })).error.code, "BAD_REQUEST");
   },
 );
+
+for (
+  const [flags, fields, expectedMs] of [
+    [[], { defaultGrace: true }, 30_000],
+    [["--default-grace=2m"], {}, undefined],
+    [["--default-grace=2m"], { grace: 5_000 }, 5_000],
+    [["--default-grace=2m"], { grace: 5_000, defaultGrace: true }, 120_000],
+    [["--default-grace=2m"], { grace: 600_000, defaultGrace: true }, 600_000],
+    [["--default-grace=2m", "--grace-max=1m"], { defaultGrace: true }, 60_000],
+  ] as const
+) {
+  const server = flags.join(" ") || "default options";
+  Deno.test(`[P-197] with ${server}, a hello with ${JSON.stringify(fields)} gets ${expectedMs}`, async () => {
+    await using daemon = await startDaemon({ flags: [...flags] });
+    await using peer = await connectRaw(daemon, "tcp", { hello: false });
+    equal((await peer.request({ id: 1, op: "hello", version: 1, ...fields })).grace, expectedMs);
+  });
+}
 
 rule("[P-15] a resumed session keeps its locks and accepts requests", async ({ connect }) => {
   const { peer, resume, hello } = await openResumable(connect);

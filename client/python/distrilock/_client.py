@@ -35,7 +35,6 @@ from ._session import QUEUE_POSITION_LOST, Session, TrackedLock
 from ._stores import KnownStores
 from ._waiting import Steps, begin_exit, exit_daemon_thread, io_threads, run, sleep
 
-GRACE_SECONDS = 30.0  # outlasts 20 s of server outage or pause; a dead holder blocks others for this long
 FAILOVER_SECONDS = 15.0  # as long as the default of a Kubernetes Lease
 FAILOVER_SECONDS_MIN = 1.5
 RENEWALS_PER_FAILOVER = 15
@@ -81,8 +80,7 @@ class BaseClient(Generic[LockT]):
         self._stores = KnownStores()
         self._name = display_name(program_name()) if name is None else name
         self._host = display_name(socket.gethostname()) if host is None else host
-        self._grace = GRACE_SECONDS if grace is None else to_seconds("grace", grace)
-        self._is_grace_explicit = grace is not None
+        self._grace = None if grace is None else to_seconds("grace", grace)  # None for the server's default
         if not isinstance(prefix, str):
             raise TypeError(f"prefix must be a str, got {type(prefix).__name__}.")
         self._prefix = prefix
@@ -143,7 +141,7 @@ class BaseClient(Generic[LockT]):
             raise invalid(f"Invalid failover={failover!r}: expected at least {FAILOVER_SECONDS_MIN} s.")
         renew_every = seconds / RENEWALS_PER_FAILOVER
         ttl = seconds - renew_every
-        return self._fork(ttl if self._grace else 0), {"ttl": ttl, "renew_every": renew_every}
+        return self._fork(0 if self._grace == 0 else ttl), {"ttl": ttl, "renew_every": renew_every}
 
     def _lease_request(
         self, process: Process, op: str, fields: Message, on_repeat: Callable[[], object] = lambda: None
@@ -180,7 +178,7 @@ class BaseClient(Generic[LockT]):
 
     def _open(self, stacklevel: int) -> Steps[None]:
         given = (yield from self._session()).hello.get("grace", 0)
-        if self._is_grace_explicit and given < round(self._grace * 1000):
+        if self._grace is not None and given < round(self._grace * 1000):
             text = f"The server reduced the grace period from {self._grace:g} s to {given / 1000:g} s."
             warnings.warn(text, stacklevel=stacklevel)
 

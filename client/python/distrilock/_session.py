@@ -36,6 +36,7 @@ from ._process import current_process
 from ._stores import KnownStores
 from ._waiting import Latch, Steps, io_threads, may_wait, start_threads
 
+FALLBACK_GRACE_MS = 30_000  # for a server without --default-grace [P-197]
 PINGS_PER_GRACE = 10  # What is left of the grace period after a ping is the outage that the session survives.
 MISSED_BEATS_MAX = 3  # silent intervals after which the server ends a session without a grace period [P-17]
 
@@ -111,7 +112,7 @@ class SessionOwner(Protocol):
     _scope: object
     _name: Optional[str]
     _host: Optional[str]
-    _grace: float
+    _grace: Optional[float]
     _access_key: Union[str, Callable[[], Optional[str]], None]
     _tls: Callable[[], ssl.SSLContext]
     _connect_timeout: float
@@ -435,7 +436,8 @@ class Session:
         io_threads.add(threading.get_ident())
         try:
             profile = to_fields(name=self._client._name, host=self._client._host, pid=os.getpid())
-            self._connect(to_fields(client=profile, grace=self._client._grace))
+            grace = self._client._grace
+            self._connect(to_fields(client=profile, grace=grace, default_grace=grace is None or None))
             while self.end is None:
                 try:
                     self._poll()
@@ -720,6 +722,8 @@ class Session:
             refusal = None if response["ok"] else from_response(response["error"])
         except (ValueError, KeyError, TypeError):
             raise ValueError("the server does not speak this protocol") from None
+        if refusal and refusal.code == "BAD_REQUEST" and "defaultGrace" in fields:
+            return self._handshake(attempt, {"client": fields["client"], "grace": FALLBACK_GRACE_MS})
         if refusal:
             raise refusal
         # Prefer a server whose store is available [P-106]. From the second round on, accept any server.

@@ -184,8 +184,9 @@ class Client(BaseClient[Lock]):
     - `access_key`: a string, or a function that is called in another thread before each connection attempt.
       Default: the content of DISTRILOCK_ACCESS_KEY_FILE.
     - `ca_file`: path of the PEM file with the CA certificates to trust. Default: DISTRILOCK_CA_FILE.
-    - `grace`: how long locks and queue positions survive after the server last heard from the client (default
-      30 s). With 0, they end with the connection. `connect` warns if the server grants less than you specify.
+    - `grace`: how long locks and queue positions survive after the server last heard from the client (default:
+      the server's `--default-grace`, normally 30 s). With 0, they end with the connection. `connect` warns if the
+      server grants less than you specify.
     - `connect_timeout`: how long to keep trying the servers, initially and whenever a request needs a new
       session. With `wait=0`, the call fails once every server has failed, or after 2 s. During a resume it also
       limits `who` and `raw_request`, whereas lock requests wait for the resume if the session holds or awaits

@@ -70,6 +70,10 @@ externalEtcd:
   # A Secret with etcd's ca.crt, and a client's tls.crt and tls.key.
   existingSecret: ""
 
+# The grace period of the clients that set none, such as 2m. Empty means 30s. On PostgreSQL, use over twice the time
+# that a failover of the database takes. A crashed client blocks its locks for this long.
+defaultGrace: ""
+
 # More options for "distrilock serve", and environment variables in the format of a container's "env".
 extraArgs: []
 extraEnv: []

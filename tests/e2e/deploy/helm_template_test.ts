@@ -65,6 +65,17 @@ Deno.test("the chart accepts pod labels, and a parent chart's condition", { igno
   equal(all.find(({ kind }) => kind === "StatefulSet").spec.template.metadata.labels.team, "platform");
 });
 
+Deno.test("the chart sets the clients' default grace period only if it is given", { ignore }, async () => {
+  const graceOf = async (values: object): Promise<string | undefined> => {
+    const set = (await resources({ ...SUPPLIED, ...values })).find(({ kind }) => kind === "StatefulSet");
+    const variables: { name: string; value?: string }[] = set.spec.template.spec.containers[0].env;
+    return variables.find(({ name }) => name === "DISTRILOCK_DEFAULT_GRACE")?.value;
+  };
+  equal(await graceOf({ defaultGrace: "1m30s" }), "1m30s");
+  equal(await graceOf({}), undefined);
+  match((await template({ ...SUPPLIED, defaultGrace: "soon" })).text, /defaultGrace/);
+});
+
 Deno.test("the chart labels every resource but no selector, and pins an image", { ignore }, async () => {
   const values = {
     commonLabels: { team: "platform" },

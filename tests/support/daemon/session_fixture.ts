@@ -25,6 +25,7 @@ import { FIXTURE_START_MS } from "./store_fixture.ts";
 
 /** Limits that no test reaches by accident. */
 const HIGH_LIMITS = {
+  defaultGraceMs: 30_000,
   graceMsMax: 60_000,
   detachedSessionsMax: 100,
   lossesPerSessionMax: 3,

@@ -15,6 +15,7 @@ export class Relay implements Disposable {
   #dropTrigger: string | undefined;
   #partitionTrigger: { readonly word: string; readonly onSeen: () => void } | undefined;
   #connectDelayMs = 0;
+  #hiddenField: string | undefined;
   /** The last 64 KB that clients have sent. */
   sent = "";
 
@@ -57,6 +58,11 @@ export class Relay implements Disposable {
     const sockets = [...this.#sockets].filter((socket) => !this.#serverSockets.has(socket));
     for (const socket of sockets) socket.cork();
     return () => sockets.forEach((socket) => socket.uncork());
+  }
+
+  /** Renames a field in the requests on new connections, which a server then rejects as unknown. */
+  hideField(name: string): void {
+    this.#hiddenField = name;
   }
 
   /** Holds back the first responses on new connections, which makes a TLS handshake slow. */
@@ -128,6 +134,9 @@ export class Relay implements Disposable {
       near.on("close", () => clearTimeout(timer));
     }
     near.on("data", (bytes) => this.sent = (this.sent + bytes).slice(-65_536));
+    const field = this.#hiddenField;
+    // This listener runs before the pipe's, which forwards the same buffer.
+    if (field) near.on("data", (bytes) => bytes.includes(field) && bytes.write("_", bytes.indexOf(field)));
     const word = this.#dropTrigger;
     if (word) near.on("data", (bytes) => bytes.includes(word) && far.unpipe(near));
     const trigger = this.#partitionTrigger;

@@ -2,7 +2,7 @@
 // clock.
 import { deepEqual, equal, fail, match, ok, rejects, throws } from "node:assert/strict";
 import process from "node:process";
-import { GRACE_MS_DEFAULT } from "../../../client/typescript/connect.ts";
+import { GRACE_MS_DEFAULT } from "../../../client/protocol/limits.ts";
 import { acceptReconnect, grantedLock, openClient, type Opened, settle, stateOf } from "./scripted_server.ts";
 
 const REFUSED = new Error("connection refused");

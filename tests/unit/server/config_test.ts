@@ -148,6 +148,7 @@ const OPTION_CASES: readonly [
     limits({ locksPerSessionMax: 7 }),
   ],
   ["--heartbeat", "0ms", "HEARTBEAT", "heartbeat", "0ms", limits({ heartbeatMs: 0 })],
+  ["--default-grace", "2m", "DEFAULT_GRACE", "defaultGrace", "2m", limits({ defaultGraceMs: 120_000 })],
   ["--grace-max", "2d", "GRACE_MAX", "graceMax", "2d", limits({ graceMsMax: 172_800_000 })],
   ["--notify-url", "https://h/x", "NOTIFY_URL", "notifyUrl", "https://h/x", { notifyUrl: "https://h/x" }],
   ["--api-key", "s e c", "API_KEY", "apiKey", "s e c", { apiKey: "s e c" }],

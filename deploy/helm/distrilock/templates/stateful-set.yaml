@@ -77,6 +77,9 @@ spec:
             - { name: DISTRILOCK_ACCESS_KEYS, value: /run/secrets/access-keys/access-keys }
             - { name: DISTRILOCK_TLS_CERT, value: /run/secrets/tls/tls.crt }
             - { name: DISTRILOCK_TLS_KEY, value: /run/secrets/tls/tls.key }
+            {{- with .Values.defaultGrace }}
+            - { name: DISTRILOCK_DEFAULT_GRACE, value: {{ quote . }} }
+            {{- end }}
             {{- if eq $store "directory" }}
             # The root of a volume is usually readable by everyone.
             - { name: DISTRILOCK_DIRECTORY, value: /var/lib/distrilock/locks }

@@ -39,6 +39,15 @@ Deno.test("readLockPlan fills in the defaults", () => {
     priority: undefined,
     supersede: undefined,
     everyMs: undefined,
+    givenTimes: {
+      isGraceful: true,
+      graceMs: undefined,
+      killAfterMs: undefined,
+      ttlMs: undefined,
+      maxHoldMs: undefined,
+      atLeastMs: undefined,
+      everyMs: undefined,
+    },
     times: {
       graceMs: 30_000,
       killAfterMs: 3_000,
@@ -71,6 +80,15 @@ Deno.test("readLockPlan reads every option", () => {
     isQuiet: false,
     onLost: "term",
     everyMs: undefined,
+    givenTimes: {
+      isGraceful: true,
+      graceMs: 20_000,
+      killAfterMs: 250,
+      ttlMs: 60_000,
+      maxHoldMs: 3_600_000,
+      atLeastMs: 30_000,
+      everyMs: undefined,
+    },
     times: {
       graceMs: 20_000,
       killAfterMs: 250,

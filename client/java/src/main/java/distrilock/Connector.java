@@ -18,6 +18,9 @@ final class Connector implements Runnable {
   /** Exceeds the delay before an access key is rejected [P-80]. */
   private static final long DIAL_TIMEOUT_MS_MIN = 750;
 
+  /** The default grace period at a server without {@code --default-grace} [P-197]. */
+  private static final long FALLBACK_GRACE_MS = 30_000;
+
   private final Session session;
   private final Monitor monitor;
   private final Dialer dialer;
@@ -31,7 +34,10 @@ final class Connector implements Runnable {
     this.session = session;
     monitor = pool.monitor;
     dialer = pool.dialer;
-    firstHello = Json.object("client", pool.settings.identity, "grace", graceMs);
+    firstHello =
+        graceMs == Settings.SERVER_GRACE
+            ? Json.object("client", pool.settings.identity, "defaultGrace", true)
+            : Json.object("client", pool.settings.identity, "grace", graceMs);
   }
 
   @Override
@@ -112,6 +118,9 @@ final class Connector implements Runnable {
     try {
       return dialer.dial(server, monitor.get(session::nextId), hello, timeoutMs);
     } catch (LockException e) {
+      if (e.is("BAD_REQUEST") && hello.containsKey("defaultGrace")) {
+        return dial(server, Json.object("client", hello.get("client"), "grace", FALLBACK_GRACE_MS));
+      }
       if (e.isCausedBy(SocketTimeoutException.class)) {
         timeoutsMs.put(server, 2 * timeoutMs);
       }

@@ -34,7 +34,7 @@ final class Election {
     long ttlMs = failoverMs - renewEveryMs;
     request = candidacy.ttl(Duration.ofMillis(ttlMs)).kind("leader");
     // Leadership outlasts an outage only as long as its session does.
-    long graceMs = pool.settings.graceMs > 0 ? ttlMs : 0;
+    long graceMs = pool.settings.graceMs == 0 ? 0 : ttlMs;
     limits = new Operation.Limits(graceMs, Moment.FOREVER_MS, true);
   }
 

@@ -213,7 +213,7 @@ public interface LockClient extends AutoCloseable {
     Supplier<SSLContext> sslContext;
     String name;
     String prefix = "";
-    long graceMs = 30_000;
+    long graceMs = Settings.SERVER_GRACE;
     long connectTimeoutMs = 10_000;
     boolean closesOnExit = true;
 
@@ -265,7 +265,8 @@ public interface LockClient extends AutoCloseable {
     /**
      * Sets how long the server keeps locks and queue positions after it last heard from the client,
      * and therefore how long a crashed JVM blocks others. With zero, locks end with the connection,
-     * and only fencing protects the resource. Otherwise it is at least 1 s. Default: 30 s.
+     * and only fencing protects the resource. Otherwise it is at least 1 s. Default: the server's
+     * {@code --default-grace}, normally 30 s.
      */
     public Builder grace(Duration grace) {
       long ms = Moment.toMs("grace", grace);

@@ -22,6 +22,9 @@ import javax.net.ssl.TrustManagerFactory;
 
 /** A client's validated settings, from its builder, the environment and the client config file. */
 final class Settings {
+  /** As a grace period, leaves the choice to the server [P-197]. */
+  static final long SERVER_GRACE = -1;
+
   /** A null {@code sslContext} stands for the JVM's default. */
   private record ConfigFile(List<String> servers, String accessKey, SSLContext sslContext) {}
 
