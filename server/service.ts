@@ -58,6 +58,7 @@ import { type ClusterView, HealthMonitor } from "./observe/health_monitor.ts";
 import { WaitCycleMonitor } from "./observe/wait_cycles.ts";
 import type { ServerReport } from "./observe/health_report.ts";
 import { type MetricSources, type ProcessStats, renderMetrics } from "./observe/metrics.ts";
+import { reservationNotes, reservationWarnings } from "./observe/reservation_health.ts";
 import { NameClasses } from "./observe/name_classes.ts";
 import { assert } from "./runtime/assert.ts";
 import { type BatchClock, epochMsOf } from "./runtime/clock.ts";
@@ -726,7 +727,8 @@ export class Service {
       self: () => this.describeServer(),
       cluster,
       saved: store.map("health"),
-      checkLocks: () => cycles.check(),
+      checkLocks: () => [...cycles.check(), ...reservationWarnings(store.reservations.names())],
+      describeLocks: () => reservationNotes(store.reservations.names()),
       timers: this.#timers,
       batch: this.#batch,
     });

@@ -49,7 +49,7 @@ export async function once(args: ParsedArgs): Promise<number> {
   const servers = readServers(args);
   return await withSignals(plan, (signals) => {
     const signal = signals.waiting;
-    return withClientOf(servers, connectOptions(plan, signals), async (client) => {
+    return withClientOf(servers, { ...connectOptions(plan, signals), jobsOnly: true }, async (client) => {
       await checkNesting(client, plan);
       const call = { params, invokedMs, wait: plan.wait, signal };
       const lock = await acquireInPeriod(client.jobClient, call, (wait) => {

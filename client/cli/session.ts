@@ -55,6 +55,8 @@ export type ClientOptions =
     readonly queryOnly?: boolean;
     /** Raises `grace` to the server's default. */
     readonly defaultGrace?: boolean;
+    /** The command acquires only a job's lock, so a recovery pauses no other name for its grace period. */
+    readonly jobsOnly?: true;
     /** See {@link reportIfSlow}. */
     readonly isQuiet?: boolean;
     /** Compares the stores of all servers even if the command is `queryOnly`. */
@@ -81,7 +83,7 @@ export async function withClientOf<T>(
  */
 export async function connectTo(
   { addresses, accessKey, ca, connectTimeoutMs }: Servers,
-  { queryOnly, defaultGrace, isQuiet, comparesStores, ...options }: ClientOptions,
+  { queryOnly, defaultGrace, jobsOnly, isQuiet, comparesStores, ...options }: ClientOptions,
 ): Promise<ConnectedClient> {
   const host = hostname();
   // The user name shows waiters whom to contact about a lock.
@@ -98,7 +100,12 @@ export async function connectTo(
     ca,
     ...options,
     connectTimeout: connectTimeoutMs ?? options.connectTimeout ?? LOCK_CONNECT_TIMEOUT_MS,
-  }, { queryOnly: queryOnly || undefined, defaultGrace: defaultGrace || undefined, omitsAdvice: true });
+  }, {
+    queryOnly: queryOnly || undefined,
+    defaultGrace: defaultGrace || undefined,
+    jobsOnly,
+    omitsAdvice: true,
+  });
   const isSurveyed = addresses.length > 1 && (!queryOnly || comparesStores);
   const survey = new StoreSurvey(isSurveyed ? addresses : [], { client: profile, accessKey, ca });
   try {

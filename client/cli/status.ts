@@ -34,9 +34,15 @@ function cyclesText({ cycles = [] }: ServerStatus): string {
 
 function recoveryText({ recovery }: ServerStatus): string {
   if (!recovery) return "";
-  const { at, cause, resumesIn, message } = recovery;
-  const last = `Last recovery: ${new Date(at).toISOString()} (${cause}).`;
-  return resumesIn > 0 ? `${last} Grants resume in ${age(resumesIn)}.\n${message}\n` : `${last}\n`;
+  const { at, cause, resumesIn, jobsResumeIn = 0, message, reserved = [], reservedCount = 0 } = recovery;
+  let text = `Last recovery: ${new Date(at).toISOString()} (${cause}).`;
+  if (resumesIn > 0) text += ` Grants resume in ${age(resumesIn)}.`;
+  if (jobsResumeIn > 0) text += ` Jobs resume in ${age(jobsResumeIn)}.`;
+  if (resumesIn > 0 || jobsResumeIn > 0) text += `\n${message}`;
+  if (reservedCount > 0) text += "\nReserved until the former holder releases the lease, or its TTL ends:";
+  for (const name of reserved) text += `\n  ${name}`;
+  if (reservedCount > reserved.length) text += `\n  and ${reservedCount - reserved.length} more`;
+  return `${text}\n`;
 }
 
 function summaryText(found: ServerStatus, health: Health, { isWide, width }: TableOptions): string {

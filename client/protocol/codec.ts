@@ -179,7 +179,9 @@ function readRequest(reader: Reader, fields: Draft): object {
       // Another protocol version may have different fields. Skip them, since the hello is rejected anyway
       // [P-10].
       if (isVersion(version) && !isSupportedVersion(version)) return { id, op, version };
-      const fixed = ["client", "grace", "defaultGrace"].find((field) => fields[field] !== undefined);
+      const fixed = ["client", "grace", "defaultGrace", "jobsOnly"].find((field) =>
+        fields[field] !== undefined
+      );
       if (resume !== undefined && fixed) {
         throw new FieldFault(fixed, "cannot be changed when resuming a session");
       }

@@ -584,6 +584,12 @@ export interface RecoveryStatus {
   readonly tokenFloor: number;
   /** For how many more milliseconds grants are paused, or 0. */
   readonly resumesIn: number;
+  /** For how many more milliseconds jobs are paused, if their pause is longer. */
+  readonly jobsResumeIn?: number;
+  /** Up to 100 of the readable names that are still reserved for leases from before a recovery. */
+  readonly reserved?: readonly string[];
+  /** The number of those names, if there are any. */
+  readonly reservedCount?: number;
   /** What has happened, and what to do. */
   readonly message: string;
 }

@@ -168,6 +168,8 @@ export const OPERATIONS = {
       grace: "grace?",
       /** Raises the requested grace period to the server's default ([P-197]). */
       defaultGrace: "flag?",
+      /** Declares that the session acquires only jobs, which limits the pause of a recovery ([P-199]). */
+      jobsOnly: "flag?",
       /** The session to resume; then the fields that describe a new session must be absent. */
       resume: "resume?",
       /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
@@ -746,6 +748,12 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     tokenFloor: "count",
     /** How long grants stay paused, or 0. */
     resumesIn: "ms",
+    /** How long jobs stay paused, if that is longer. */
+    jobsResumeIn: "ms?",
+    /** The first of the readable names that are still reserved for leases from before a recovery. */
+    reserved: "text[]?",
+    /** The number of those names. */
+    reservedCount: "count?",
     /** What happened, and what to do. */
     message: "text",
   },

@@ -108,6 +108,8 @@ export interface ConnectInternals {
   readonly queryOnly: true | undefined;
   /** Raises `grace` to the server's default. */
   readonly defaultGrace: true | undefined;
+  /** Declares that the client acquires only the locks of jobs. */
+  readonly jobsOnly: true | undefined;
   /** Keeps advice about the library's options out of loss messages and warnings. */
   readonly omitsAdvice: boolean;
   /** Ends the session when the process exits. The CLI does not, because its command may still be running. */
@@ -257,6 +259,7 @@ function failoverOptions(
       accessKey,
       graceMs,
       defaultGrace: internals.defaultGrace,
+      jobsOnly: internals.jobsOnly,
       queryOnly: internals.queryOnly,
       omitsAdvice: internals.omitsAdvice,
     },

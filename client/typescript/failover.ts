@@ -79,7 +79,7 @@ export interface FailoverOptions {
   /** Client details sent in the hello of each session. */
   readonly helloFields: Pick<
     SessionOptions,
-    "client" | "accessKey" | "graceMs" | "defaultGrace" | "queryOnly" | "omitsAdvice"
+    "client" | "accessKey" | "graceMs" | "defaultGrace" | "jobsOnly" | "queryOnly" | "omitsAdvice"
   >;
   /** See `ConnectOptions.prefix`. */
   readonly prefix?: string | undefined;

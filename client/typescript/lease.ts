@@ -358,7 +358,11 @@ export async function restoreLease(
 
 /** Releases a lease whose version the caller does not know. */
 export async function releaseLatest(failover: Failover, reference: LeaseReference): Promise<void> {
-  const { version } = await sendLeaseRequest(failover, "getLease", reference);
+  const { version } = await sendLeaseRequest(failover, "getLease", reference).catch(async (error) => {
+    // Only a release finds a lease's reservation ([P-198]), and its response has the current version.
+    if (error instanceof LockLostError) await releaseLease(failover, { ...reference, version: 1 });
+    throw error;
+  });
   await releaseLease(failover, { ...reference, version });
 }
 

@@ -59,6 +59,8 @@ export interface SessionOptions {
   readonly graceMs?: number | undefined;
   /** Raises {@link graceMs} to the server's default. */
   readonly defaultGrace?: true | undefined;
+  /** Declares that the client acquires only the locks of jobs. */
+  readonly jobsOnly?: true | undefined;
   /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
   readonly queryOnly?: true | undefined;
   /** See `ConnectInternals.omitsAdvice`. */
@@ -138,14 +140,15 @@ export class Session implements ConnectionListener, LockSession {
     signal: AbortSignal,
   ): Promise<Session> {
     const session = new Session(options);
-    const { client, graceMs: grace, defaultGrace, queryOnly } = options;
+    const { client, graceMs: grace, defaultGrace, jobsOnly, queryOnly } = options;
     try {
-      await session.#handshake(openTransport, { client, grace, defaultGrace, queryOnly }, signal);
+      await session.#handshake(openTransport, { client, grace, defaultGrace, jobsOnly, queryOnly }, signal);
     } catch (error) {
-      // A server without `--default-grace` rejects the field ([P-197]).
-      if (!(defaultGrace && error instanceof LockError && error.code === "BAD_REQUEST")) throw error;
-      const fields = { client, grace: Math.max(grace ?? 0, GRACE_MS_DEFAULT), queryOnly };
-      await session.#handshake(openTransport, fields, signal);
+      // A server without `--default-grace` rejects both fields ([P-197]).
+      const isRejected = error instanceof LockError && error.code === "BAD_REQUEST";
+      if (!isRejected || !(defaultGrace || jobsOnly)) throw error;
+      const fallbackMs = defaultGrace ? Math.max(grace ?? 0, GRACE_MS_DEFAULT) : grace;
+      await session.#handshake(openTransport, { client, grace: fallbackMs, queryOnly }, signal);
     }
     return session;
   }

@@ -145,10 +145,14 @@ export class Dispatcher {
     else this.#table.acquire(acquire, this.#options.sessions.clock.now());
   }
 
-  #checkAcquire(session: Session, { names, tree, atLeast }: Checked<"acquire">): Fault | undefined {
+  #checkAcquire(session: Session, { names, tree, atLeast, kind }: Checked<"acquire">): Fault | undefined {
     const invalid = tree ? validatePaths(names) : undefined;
     if (invalid !== undefined) {
       return { code: "BAD_REQUEST", message: `Cannot lock "${names[0]}": ${invalid}.` };
+    }
+    if (session.locks.isJobsOnly && kind !== "job") {
+      const message = `Cannot lock "${names[0]}": a session with "jobsOnly" requires the "kind" "job".`;
+      return { code: "BAD_REQUEST", message };
     }
     return this.#checkMinimumHold(atLeast) ??
       (this.#options.sessions.drain.mayWait(session) ? undefined : SHUTTING_DOWN);

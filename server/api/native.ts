@@ -235,12 +235,13 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     return false;
   }
 
-  #open({ id, client, grace, defaultGrace, queryOnly }: Checked<"hello">, access: Access): void {
+  #open({ id, client, grace, defaultGrace, jobsOnly, queryOnly }: Checked<"hello">, access: Access): void {
     if (!this.#admit(id, access)) return;
     const options = {
       access,
       graceMs: grace,
       hasDefaultGrace: defaultGrace,
+      isJobsOnly: jobsOnly,
       transport: this.#channel.transport,
       isQueryOnly: queryOnly,
     };

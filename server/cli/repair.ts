@@ -31,8 +31,9 @@ import { Replay } from "../store/journal/replay.ts";
 import { describeRepair, type RepairOptions, requestRepair } from "../store/repair.ts";
 
 /** Resolves to the text to print. Rejects with a DirectoryError, a KvFault or an OS error. */
-export async function runRepair(config: Config, options: RepairOptions = {}): Promise<string> {
-  const { tokensAbove } = options;
+export async function runRepair(config: Config, given: RepairOptions = {}): Promise<string> {
+  const { tokensAbove } = given;
+  const options = { ...given, pauseMsMin: Math.min(config.limits.defaultGraceMs, config.limits.graceMsMax) };
   const database = await loadDatabase(config);
   const salvaged =
     await (database ? repairDatabase(database, config, options) : repairDirectory(config, options));

@@ -168,6 +168,11 @@ export class Jobs implements TableObserver {
     return { new: true };
   }
 
+  #checkPause(verb: string, name: string): void {
+    const { jobPauseText } = this.#options.sessions.store.recovery;
+    if (jobPauseText) refuse("STORE_UNAVAILABLE", `Cannot ${verb} job "${name}". ${jobPauseText}`);
+  }
+
   #checkQuota(name: string): void {
     const { jobsMax } = this.#options.limits;
     if (this.records.size < jobsMax) return;
@@ -182,6 +187,8 @@ export class Jobs implements TableObserver {
     const holder = this.#requireHolder(caller, request.lock);
     this.#checkOwnClock(request);
     const { name } = holder;
+    // A caller that has not declared the kind of its lock can get the name of a job that the store has lost.
+    this.#checkPause("start", name);
     const stored = this.records.read(name);
     const { record, start } = startRun(stored, request, holder, this.#wallMs);
     if (!stored) this.#checkQuota(name);
@@ -272,6 +279,8 @@ export class Jobs implements TableObserver {
     if (isRunning(this.#detectDeadHolder(job).record)) {
       refuse("BUSY", `Cannot remove job "${name}" while it is running.`);
     }
+    // Without its record, the job's name could be granted while a run that the store has lost continues.
+    this.#checkPause("remove", name);
     this.records.remove(name);
     return { removed: true };
   }

@@ -6,7 +6,7 @@
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
-import type { ValueBlock } from "../../client/protocol/messages.ts";
+import type { LockKind, ValueBlock } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
 import type { Conversion, QueueEntry } from "./request.ts";
 
@@ -52,8 +52,8 @@ export interface Admitter {
    * then fails with STORE_UNAVAILABLE instead of being reported as blocked.
    */
   readonly outage: string | undefined;
-  /** Like {@link outage}, while a recovery pauses the grants of a store that works. */
-  readonly pauseText?: string | undefined;
+  /** Like {@link outage}, while a recovery pauses the grants of a name, or of a kind of request. */
+  pauseTextFor?(name: string, kind?: LockKind): string | undefined;
 }
 
 /** The values of the names. */

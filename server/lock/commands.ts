@@ -43,6 +43,8 @@ export interface SessionParams {
   readonly isConnectionless?: boolean | undefined;
   /** For a proxied session, the id of the daemon that has the client's connection. */
   readonly proxy?: string | undefined;
+  /** Whether the session acquires only the locks of jobs [P-199]. */
+  readonly isJobsOnly?: boolean | undefined;
 }
 
 /** What the tools show about a lock. It affects no decision of the table. */
@@ -111,6 +113,8 @@ export interface Acquire extends Notes {
     /** The lowest token of the original grant. */
     readonly firstToken: number;
   } | undefined;
+  /** Marks a reservation (`store/reservations.ts`), and is the lowest token of the lease that it replaces. */
+  readonly formerToken?: number | undefined;
 }
 
 /** The fields that identify a command and its response. */

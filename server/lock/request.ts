@@ -27,7 +27,7 @@ import type { Acquire, SessionId, SessionParams } from "./commands.ts";
 import { isKeptSession, publicSessionId } from "./minimum_hold.ts";
 import { union } from "./mode.ts";
 import { EntryList, WaitQueue } from "./queue.ts";
-import { slotOf, withoutSlot } from "./internal_names.ts";
+import { isSubtreeName, slotOf, withoutSlot } from "./internal_names.ts";
 
 /** See the diagram above. */
 export type RequestState = "waiting" | "held" | "ended";
@@ -269,11 +269,14 @@ export class SessionLocks {
   readonly isConnectionless: boolean;
   /** A proxy's grace period covers a failover. Its client has none. */
   readonly isProxied: boolean;
+  readonly isJobsOnly: boolean;
 
   constructor(
     readonly id: SessionId,
     readonly client: ClientProfile | undefined,
-    { graceMs = 0, subject = "", account = "", isConnectionless = false, proxy }: Partial<SessionParams> = {},
+    { graceMs = 0, subject = "", account = "", isConnectionless = false, proxy, isJobsOnly = false }: Partial<
+      SessionParams
+    > = {},
     /** Counts {@link names} for all sessions. */
     readonly used?: Quotas,
     /** Counts the {@link metadataBytes} of all sessions. */
@@ -281,6 +284,7 @@ export class SessionLocks {
   ) {
     this.isKept = isKeptSession(id);
     this.isProxied = proxy !== undefined;
+    this.isJobsOnly = isJobsOnly;
     this.publicId = publicSessionId(id);
     this.graceMs = graceMs;
     this.subject = subject;
@@ -630,4 +634,9 @@ function emptyModeSets<T>(): ByMode<T> {
 
 function setsIn<T>(byMode: ByMode<T>, modes: number): Set<T>[] {
   return MODES.filter((mode) => MODE_BIT[mode] & modes).map((mode) => byMode[mode]);
+}
+
+/** Returns the names of a lock as its client knows them. */
+export function grantedNames({ entries }: LockRequest): string[] {
+  return entries.map(({ resource }) => withoutSlot(resource.name)).filter((name) => !isSubtreeName(name));
 }

@@ -77,14 +77,14 @@ export class Responder {
   /** Receives every lock event. Unset while there are no watches, to avoid the cost of building events. */
   onEvent: ((event: LockEvent) => void) | undefined = undefined;
 
-  readonly #admitter: Pick<Admitter, "outage" | "pauseText" | "isPending">;
+  readonly #admitter: Pick<Admitter, "outage" | "pauseTextFor" | "isPending">;
 
   /** `epochMs` returns the Unix time in milliseconds at monotonic zero. */
   constructor(
     emit: EffectSink,
     { epochMs, admitter }: {
       epochMs: () => number;
-      admitter: Pick<Admitter, "outage" | "pauseText" | "isPending">;
+      admitter: Pick<Admitter, "outage" | "pauseTextFor" | "isPending">;
     },
   ) {
     this.#emit = emit;
@@ -132,12 +132,13 @@ export class Responder {
       if (blockedBy.length === BLOCKED_BY_MAX) break;
     }
     const session = requestOf(waiter).session.id;
-    const outage = this.#admitter.outage ?? this.#admitter.pauseText;
+    const names = waitEntriesOf(waiter).map(({ resource }) => resource.name);
+    const outage = this.#admitter.outage ??
+      names.map((name) => this.#admitter.pauseTextFor?.(name, requestOf(waiter).kind)).find(Boolean);
     if (!isHeld && outage !== undefined) {
       const message = `${errorPrefix(waiter)}. ${outage}`;
       return this.#refuseWaiter(waiter, { code: "STORE_UNAVAILABLE", message });
     }
-    const names = waitEntriesOf(waiter).map(({ resource }) => resource.name);
     const isPending = blockedBy.length === 0 && names.some((name) => this.#admitter.isPending(name));
     const why = isPending ? "the store has not responded yet" : describeBlockers(blockedBy, session);
     const message = `${errorPrefix(waiter)}: ${why}.`;

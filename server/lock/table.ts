@@ -439,6 +439,15 @@ export class LockTable {
     else for (const { resource } of held.entries) this.#reevaluate(resource, now);
   }
 
+  /** Releases a reservation on behalf of the lease's former holder. A minimum hold remains. */
+  releaseReservation(reservation: LockRequest, now: number): void {
+    assert(reservation.isKept && reservation.state === "held", "a reservation is a kept lock");
+    this.#end(reservation, RELEASED);
+    this.#publishOrKeep(reservation, now);
+    this.endSession(reservation.session.id, now);
+    for (const { resource } of reservation.entries) this.#reevaluate(resource, now);
+  }
+
   /** Converts a lock atomically: the old mode stays held until the new mode is granted. */
   convert(command: Convert, now: number): void {
     const { request: id, mode, waitMs, ifBlocked, enclosing } = command;
@@ -990,6 +999,7 @@ export class LockTable {
       ttlMs: undefined,
       kind: ended.kind,
       reportedAs: undefined,
+      formerToken: undefined,
       changedAfterMs: Math.round(now - sinceMs),
     };
     const kept = new LockRequest(session, command, arrival, sinceMs);

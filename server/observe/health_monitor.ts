@@ -52,6 +52,8 @@ export interface HealthMonitorOptions {
   readonly saved: Map<string, readonly string[]>;
   /** Checks the lock table, and returns its warnings. */
   readonly checkLocks?: (() => readonly string[]) | undefined;
+  /** Returns sentences for an alert. Unlike findings, they may name locks, and they trigger no alert. */
+  readonly describeLocks?: (() => readonly string[]) | undefined;
   readonly clock: Clock;
   readonly timers: Timers;
   readonly batch: (work: () => void) => void;
@@ -155,7 +157,7 @@ export class HealthMonitor {
   }
 
   #announce(findings: readonly string[]): void {
-    const { cluster, self, log, notifier, clock } = this.#options;
+    const { cluster, self, log, notifier, clock, describeLocks } = this.#options;
     const notify = (type: string, text: string) =>
       notifier?.notify({
         id: `${type}:${self().name}:${Math.round(clock.wallMs())}`,
@@ -172,7 +174,10 @@ export class HealthMonitor {
     }
     log.warn("health.alert", { findings });
     if (isStandby) notify("server.unavailable", `${findings.join(" ")} Cause: ${cluster.outage()}`);
-    else notify("health.alert", `distrilock needs attention. ${findings.join(" ")}`);
+    else {notify(
+        "health.alert",
+        ["distrilock needs attention.", ...findings, ...describeLocks?.() ?? []].join(" "),
+      );}
   }
 
   /** Saves a list, and returns whether it has changed in any way but its order. */

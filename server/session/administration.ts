@@ -6,10 +6,13 @@
  */
 import type { Checked, Health, ServerStatus, SessionState } from "../../client/protocol/messages.ts";
 import { callerText } from "../auth/access.ts";
-import { visibleCycles } from "../auth/redaction.ts";
+import { visibleCycles, visibleTo } from "../auth/redaction.ts";
 import { refuse } from "../runtime/refusal.ts";
 import { auditFields, type Caller, type Session } from "./session.ts";
 import type { Sessions } from "./sessions.ts";
+
+/** How many reserved names `status` lists. */
+const RESERVED_NAMES_MAX = 100;
 
 /** The members of a managed etcd cluster. Both methods are idempotent, and can reject with a Refusal. */
 export interface Roster {
@@ -78,7 +81,7 @@ export class Administration {
       uptime: Math.round(clock.now() - this.#startMs),
       guarantee: store.guarantee,
       draining: sessions.drain.remainingMs(caller) !== undefined,
-      recovery: store.recovery.status,
+      recovery: this.#recoveryStatus(caller),
       ...cycles.length > 0 && { cycles },
       counts: {
         connections: connectionCount(),
@@ -88,6 +91,13 @@ export class Administration {
         waiters: store.table.waiterCount,
       },
     };
+  }
+
+  #recoveryStatus({ access }: Caller): ServerStatus["recovery"] {
+    const { recovery: { status }, reservations } = this.#options.sessions.store;
+    const names = reservations.names().filter(visibleTo(access));
+    if (!status || names.length === 0) return status;
+    return { ...status, reserved: names.slice(0, RESERVED_NAMES_MAX), reservedCount: names.length };
   }
 
   health(): Promise<Health> {

@@ -30,9 +30,8 @@ import type { Checked, Fenced, HeldLock, LeaseResponse, ValueBlock } from "../..
 import { covers, type Mode } from "../../client/protocol/modes.ts";
 import { isSameClient } from "../../client/protocol/text.ts";
 import { publicGrants } from "../lock/paths.ts";
-import type { LockRequest } from "../lock/request.ts";
+import { grantedNames, type LockRequest } from "../lock/request.ts";
 import { heldLock, toFenced } from "../lock/responses.ts";
-import { isSubtreeName, withoutSlot } from "../lock/internal_names.ts";
 import { assert } from "../runtime/assert.ts";
 import { deferred, find } from "../runtime/portable.ts";
 import { withoutLeadingDash } from "../runtime/random_string.ts";
@@ -40,6 +39,7 @@ import { Refusal, REQUEST_CANCELLED } from "../runtime/refusal.ts";
 import { within } from "../runtime/within.ts";
 import type { Access } from "../auth/access.ts";
 import { forEachInSlices } from "../runtime/slices.ts";
+import type { ReservationSelector } from "../store/reservations.ts";
 import { AsyncSession, type SessionContext } from "./async_session.ts";
 import { IdempotencyKeys, type SavedKey } from "./idempotency_keys.ts";
 import type { Caller, Session } from "./session.ts";
@@ -392,15 +392,7 @@ export class Leases {
   requireVersion(lease: Lease, { version, token }: Precondition, verb: string): void {
     this.requireToken(lease, { token });
     const current = this.versionOf(lease);
-    if (version === current) return;
-    const why = version === undefined
-      ? `the request has no "version". Send the current one, ${current}`
-      : `it has changed since version ${version}. If the request still applies, send it with version ${current}`;
-    throw new Refusal({
-      code: "STALE_VERSION",
-      message: `Cannot ${verb} the lease: ${why}.`,
-      version: current,
-    });
+    if (version !== current) throw staleVersion(verb, version, current);
   }
 
   /** Renews a lease. Without a version the request may be an old one, and so it can only extend the lease. */
@@ -450,7 +442,41 @@ export class Leases {
 
   /** Releases the lease that a key has on a name, and returns it. */
   async releaseByKey(caller: KeyHolder, selector: LeaseSelector & Precondition): Promise<Lease> {
-    return await this.#releaseSelected(this.#lookUp(caller, selector.name), selector);
+    const lease = this.#lookUp(caller, selector.name);
+    if (lease?.state !== "held" || selector.token !== undefined) this.#refuseIfReserved(caller, selector);
+    return await this.#releaseSelected(lease, selector);
+  }
+
+  /** Releases a lease by its {@link Lease.id}. */
+  async releaseById(caller: KeyHolder, id: string, precondition: Precondition): Promise<void> {
+    const [sessionId, request] = id.split(".");
+    if (!this.#byId(id) && sessionId === this.#sessionIdOf(caller)) {
+      this.#refuseIfReserved(caller, { ...precondition, request: Number(request), isExact: true });
+    }
+    await this.release(this.findById(caller, id), precondition);
+  }
+
+  /** Ends the reservation that a recovery has made of a key's lease, and returns whether there was one. */
+  endReservation(caller: KeyHolder, selector: ReservationSelector & Precondition): boolean {
+    const { sessions: { store, clock }, batch } = this.#options;
+    const reservation = store.reservations.find(this.#sessionIdOf(caller), selector);
+    if (!reservation) return false;
+    // A higher version than the journal's is from a change that the store has lost.
+    const { version = Infinity } = selector;
+    if (version < reservation.version) throw staleVersion("release", version, reservation.version);
+    batch(() => store.table.releaseReservation(reservation, clock.now()));
+    return true;
+  }
+
+  /**
+   * Ends a reservation, but fails the release [P-198]. Success would tell the caller that the lease has
+   * protected all of its work, although it may have passed on in the part that the store has lost.
+   */
+  #refuseIfReserved(caller: KeyHolder, selector: ReservationSelector & Precondition): void {
+    if (!this.endReservation(caller, selector)) return;
+    const message = "The lease was lost when the server recovered from a failure of its store. " +
+      "Its names stayed reserved until this request, which has released them.";
+    throw new Refusal({ code: "NOT_HELD", message });
   }
 
   /**
@@ -477,6 +503,7 @@ export class Leases {
    */
   async cancel(caller: KeyHolder, selector: LeaseSelector & Precondition): Promise<Lease> {
     const lease = this.#lookUp(caller, selector.name);
+    if (!lease || selector.token !== undefined) this.#refuseIfReserved(caller, selector);
     if (!lease) {
       const message = "Nothing to cancel: this key neither holds nor awaits the lock.";
       throw new Refusal({ code: "NOT_HELD", message });
@@ -723,10 +750,6 @@ function slotCountOf({ slots, take = 1 }: LeaseCommand): number {
   return slots === undefined ? 0 : take;
 }
 
-function grantedNames({ entries }: LockRequest): string[] {
-  return entries.map(({ resource }) => withoutSlot(resource.name)).filter((name) => !isSubtreeName(name));
-}
-
 /** Fingerprints a request. A retry may come from another process, and may have less time left to wait. */
 function fingerprintOf(sessionId: string, command: LeaseCommand): string {
   // Sort the labels, because many languages randomize map order per process.
@@ -745,6 +768,17 @@ function superseded(attempt: number): Refusal {
     `The lease now belongs to attempt ${attempt}. Only that attempt can use it, with its token, ` +
     "until a later attempt starts.";
   return new Refusal({ code: "STALE_TOKEN", message });
+}
+
+function staleVersion(verb: string, version: number | undefined, current: number): Refusal {
+  const why = version === undefined
+    ? `the request has no "version". Send the current one, ${current}`
+    : `it has changed since version ${version}. If the request still applies, send it with version ${current}`;
+  return new Refusal({
+    code: "STALE_VERSION",
+    message: `Cannot ${verb} the lease: ${why}.`,
+    version: current,
+  });
 }
 
 function notHeld(id: string): Refusal {

@@ -176,7 +176,7 @@ export class Sessions {
    * {@link Refusal} at shutdown or at the limit.
    */
   open(listener: SessionListener, client: ClientProfile | undefined, options: OpenOptions): Session {
-    const { access, transport = "tcp", lease, isQueryOnly = false } = options;
+    const { access, transport = "tcp", lease, isQueryOnly = false, isJobsOnly } = options;
     const { defaultGraceMs, graceMsMax } = this.#options.limits;
     const requestedMs = Math.max(options.graceMs ?? 0, options.hasDefaultGrace ? defaultGraceMs : 0);
     const graceMs = Math.min(requestedMs, graceMsMax);
@@ -192,7 +192,7 @@ export class Sessions {
     // TTL.
     const leaseGraceMs = this.store.isJournaled ? LIFE_MS_MAX : 0;
     const id = (lease?.sessionId ?? this.#options.newId()) as SessionId;
-    const fields = { id, client, access, listener, transport, lastResumeId: 0 };
+    const fields = { id, client, access, listener, transport, isJobsOnly, lastResumeId: 0 };
     const session = this.#create({ ...fields, graceMs: lease ? leaseGraceMs : graceMs });
     session.isVisitor = isQueryOnly && this.drain.remainingMs(listener) !== undefined;
     return session;
@@ -215,9 +215,12 @@ export class Sessions {
   }
 
   #create(
-    fields: Omit<SessionInit, "locks" | "secret" | "sinceMs"> & Pick<Session, "id" | "client" | "graceMs">,
+    fields:
+      & Omit<SessionInit, "locks" | "secret" | "sinceMs">
+      & Pick<Session, "id" | "client" | "graceMs">
+      & Pick<OpenOptions, "isJobsOnly">,
   ): Session {
-    const { id, client, access: { subject, account }, transport, graceMs, proxy } = fields;
+    const { id, client, access: { subject, account }, transport, graceMs, proxy, isJobsOnly } = fields;
     const sinceMs = this.clock.now();
     const secret = graceMs > 0 ? new Secret(this.#options.newSecret()) : undefined;
     const locks = this.store.table.openSession(id, client, sinceMs, {
@@ -227,6 +230,7 @@ export class Sessions {
       account,
       isConnectionless: isConnectionless(transport),
       proxy,
+      isJobsOnly,
     });
     const session = new Session({ ...fields, locks, secret, sinceMs }, this);
     this.counts.opened++;
@@ -583,6 +587,8 @@ export interface OpenOptions {
   readonly graceMs?: number | undefined;
   /** Whether to raise {@link graceMs} to the server's default. */
   readonly hasDefaultGrace?: boolean | undefined;
+  /** See `SessionParams`. */
+  readonly isJobsOnly?: boolean | undefined;
   /** The connection's transport. Defaults to "tcp". */
   readonly transport?: string;
   /** Whether the session is for queries or administration, and so is accepted during a drain. */

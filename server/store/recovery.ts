@@ -6,10 +6,15 @@
  * applies it, so the rule survives a crash at any point.
  *
  * ```text
- *   REQUESTED ──▶ PAUSED ──▶ OVER      [the pause has passed, or an operator has ended it]
+ *   REQUESTED ──▶ PAUSED ──▶ JOBS-PAUSED ──▶ OVER      [the pause has passed, or an operator has ended it]
+ *                    └────────────────────────▲
  * ```
  *
- * Each new active daemon starts a pause from the beginning.
+ * - PAUSED: nothing is granted.
+ * - JOBS-PAUSED: a session that acquires only the locks of jobs had a longer grace period than all others.
+ *   No job starts, and neither a job's lock nor the name of a known job is granted [P-199].
+ *
+ * Each new active daemon starts the current pause from the beginning.
  *
  * @module
  */
@@ -41,13 +46,15 @@ export interface Loss {
   readonly cause: RecoveryCause;
   /** How long the holder of a missing lock may rely on it, as far as that is known. */
   readonly pauseMs: number;
+  /** The same for the lock of a job, if that is longer. */
+  readonly jobPauseMs?: number | undefined;
   /** A number above the tokens of the missing state. */
   readonly tokenFloor: number;
 }
 
 /** The journal's row. */
 export interface SavedRecovery extends Loss {
-  readonly state: "requested" | "paused" | "over";
+  readonly state: "requested" | "paused" | "jobs-paused" | "over";
   /** When it was applied, in Unix milliseconds. */
   readonly at: number;
 }
@@ -63,6 +70,18 @@ export function pauseMsFor(
   return pauseMs;
 }
 
+/** Returns the pauses after a loss of unknown extent in a journal. */
+function pausesFor({ sessions, maps }: Replay, pauseMsMin: number): Pick<Loss, "pauseMs" | "jobPauseMs"> {
+  const all = [...sessions.values()];
+  // Only a job's record keeps its name paused, and a job has none before its first run has started.
+  const isKnownJob = (name: string) => maps.get("jobs")?.has(name) === true;
+  const others = all.filter(({ saved, requests }) =>
+    !saved.isJobsOnly || [...requests.values()].some(({ command }) => !command.names.every(isKnownJob))
+  );
+  const pauseMs = Math.max(pauseMsMin, pauseMsFor(others.map(({ saved }) => saved)));
+  return { pauseMs, jobPauseMs: pauseMsFor(all.map(({ saved }) => saved)) };
+}
+
 /** Returns the last recovery in a journal. */
 export function lastRecoveryOf({ maps }: Replay): SavedRecovery | undefined {
   return maps.get("recovery")?.get(KEY) as SavedRecovery | undefined;
@@ -70,7 +89,7 @@ export function lastRecoveryOf({ maps }: Replay): SavedRecovery | undefined {
 
 /**
  * Changes `replay` so that the next active daemon applies the rule. Returns the changes, which must be
- * journaled atomically. `pauseMs` defaults to {@link pauseMsFor}, and then to at least `pauseMsMin`.
+ * journaled atomically. By default the pause covers the journal's sessions, and is at least `pauseMsMin`.
  */
 export function requestRecovery(
   replay: Replay,
@@ -78,16 +97,16 @@ export function requestRecovery(
     readonly pauseMsMin?: number | undefined;
   },
 ): JournalRecord[] {
-  pauseMs ??= Math.max(pauseMsMin, pauseMsFor([...replay.sessions.values()].map(({ saved }) => saved)));
+  const pauses = pauseMs === undefined ? pausesFor(replay, pauseMsMin) : { pauseMs };
   const records: JournalRecord[] = [];
   for (const lock of replay.requests()) {
     if (cause !== "power") records.push(...disown(lock, tokenFloor));
-    else if (!wasSynced(lock, pauseMs)) records.push([lock.id, lock.lock]);
+    else if (!wasSynced(lock, pauses.pauseMs)) records.push([lock.id, lock.lock]);
   }
   records.push({
     map: "recovery",
     key: KEY,
-    value: merge(lastRecoveryOf(replay), { cause, pauseMs, tokenFloor }),
+    value: merge(lastRecoveryOf(replay), { cause, ...pauses, tokenFloor }),
   });
   for (const record of records) replay.apply(record);
   return records;
@@ -104,7 +123,8 @@ function wasSynced({ session, saved }: SavedLock, pauseMs: number): boolean {
 /**
  * Takes a request from its holder for good, because it may have ended and passed on in the missing part. A
  * lease or minimum hold may outlast the pause, so a kept lock reserves its names (`minimum_hold.ts`). That
- * has another token and no open value, so that nothing confirms what the former holder believes.
+ * has another token and no open value, so that nothing confirms what the former holder believes. See
+ * `reservations.ts` for how a lease's holder can still release it.
  */
 function disown({ id, lock, session, saved }: SavedLock, tokenFloor: number): JournalRecord[] {
   if (isKeptSession(id)) return [];
@@ -112,9 +132,10 @@ function disown({ id, lock, session, saved }: SavedLock, tokenFloor: number): Jo
   const { atLeastMs = 0, atLeastFromMs = 0 } = saved.command;
   if (saved.entries[0]!.token === 0 || !(isConnectionless || atLeastMs > 0)) return [[id, lock]];
   const keptId = keptSessionId(id as SessionId, saved.arrival);
+  const formerToken = isConnectionless ? Math.min(...saved.entries.map(({ token }) => token)) : undefined;
   const kept = {
     ...saved,
-    command: { ...saved.command, owner: undefined, yieldNotice: undefined },
+    command: { ...saved.command, owner: undefined, yieldNotice: undefined, formerToken },
     entries: saved.entries.map((entry) => ({
       ...entry,
       token: Math.max(entry.token, tokenFloor),
@@ -132,28 +153,36 @@ function disown({ id, lock, session, saved }: SavedLock, tokenFloor: number): Jo
 /** A second loss never shortens or weakens a recovery that is not over. */
 function merge(last: SavedRecovery | undefined, loss: Loss): SavedRecovery {
   const running = last?.state === "over" ? undefined : last;
+  const pauseMs = Math.max(loss.pauseMs, running?.state === "jobs-paused" ? 0 : running?.pauseMs ?? 0);
+  const jobPauseMs = Math.max(loss.jobPauseMs ?? 0, running?.jobPauseMs ?? 0);
   return {
     state: "requested",
     at: 0,
     cause: running && loss.cause === "power" ? running.cause : loss.cause,
-    pauseMs: Math.max(loss.pauseMs, running?.pauseMs ?? 0),
+    pauseMs,
+    jobPauseMs: jobPauseMs > pauseMs ? jobPauseMs : undefined,
     tokenFloor: Math.max(loss.tokenFloor, last?.tokenFloor ?? 0),
   };
 }
 
 /** Describes a recovery to the operator who has caused it, or has to deal with it. */
-export function describeLoss({ cause, pauseMs, tokenFloor }: Loss): string {
+export function describeLoss({ cause, pauseMs, jobPauseMs, tokenFloor }: Loss): string {
   const tokens = `New fencing tokens exceed ${tokenFloor}.`;
   if (pauseMs === 0) return `Nothing is missing after ${CAUSES[cause]}. ${tokens}`;
+  const jobs = jobPauseMs ? `, and jobs for ${seconds(jobPauseMs)}` : "";
   const pause =
-    `Locks may be missing after ${CAUSES[cause]}, so grants pause for ${Math.ceil(pauseMs / 1_000)} s. ` +
+    `Locks may be missing after ${CAUSES[cause]}, so grants pause for ${seconds(pauseMs)}${jobs}. ` +
     '"distrilock resume-grants" ends the pause.';
   if (cause === "power") return pause;
-  return `${pause} Every holder has lost its lock, but a known lease stays reserved for its TTL unless you ` +
-    "break it. A missing lock with a longer TTL, grace period or minimum hold outlasts the pause, so stop its " +
-    "holder. All values are marked invalid, and recent jobs may run again. " +
+  return `${pause} Every holder has lost its lock, but a known lease stays reserved for its TTL unless its ` +
+    "holder releases it or you break it. A missing lock with a longer TTL, grace period or minimum hold " +
+    "outlasts the pause, so stop its holder. All values are marked invalid, and recent jobs may run again. " +
     `${tokens} If your resources have seen a higher token, ` +
     'run "distrilock repair --tokens-above".';
+}
+
+function seconds(ms: number): string {
+  return `${Math.ceil(ms / 1_000)} s`;
 }
 
 /** Options of {@link Recovery}. */
@@ -162,18 +191,21 @@ export interface RecoveryOptions {
   readonly saved: Map<string, SavedRecovery>;
   readonly clock: Clock;
   readonly timers: Timers;
+  /** The clients' default grace period, which the holder of a missing lock may have had. */
+  readonly defaultGraceMs: number;
   /** Applies the parts of the rule that happen once. */
   readonly apply: (loss: Loss & { readonly isDoubtful: boolean }) => void;
-  /** Called when the pause ends. */
+  /** Called when a pause ends. */
   readonly onResume: (now: number) => void;
 }
 
 /** The active daemon's side of the rule. */
 export class Recovery {
   readonly #options: RecoveryOptions;
-  readonly #task: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.resume(now) };
+  readonly #task: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#onPauseOver(now) };
   #last: SavedRecovery | undefined;
-  #endsMs = 0;
+  /** When this daemon began the pause. */
+  #sinceMs = 0;
   #report: (status: RecoveryStatus) => void = () => {};
 
   constructor(options: RecoveryOptions) {
@@ -181,26 +213,43 @@ export class Recovery {
     this.#last = options.saved.get(KEY);
   }
 
-  /** Whether nothing may be granted. */
+  /** Whether any grant is paused. The locks of jobs are the last to resume. */
   get isPaused(): boolean {
     return this.#last !== undefined && this.#last.state !== "over";
   }
 
-  /** Why nothing is granted, if that is the case. The text does not change during a pause. */
+  /** Whether only jobs are still paused. */
+  get isOnlyForJobs(): boolean {
+    return this.#last?.state === "jobs-paused";
+  }
+
+  /** Why no job may start, if jobs have a pause of their own that is not over. */
+  get jobPauseText(): string | undefined {
+    return this.#last?.jobPauseMs === undefined ? undefined : this.pauseText;
+  }
+
+  /** Why grants are paused, if that is the case. The text does not change during a pause. */
   get pauseText(): string | undefined {
     if (!this.isPaused) return undefined;
-    const { cause, pauseMs } = this.#last!;
-    return `Grants are paused for ${Math.ceil(pauseMs / 1_000)} s, because locks may be missing after ${
-      CAUSES[cause]
-    }.`;
+    const { cause, pauseMs, jobPauseMs = 0 } = this.#last!;
+    const reason = `because locks may be missing after ${CAUSES[cause]}`;
+    if (this.isOnlyForJobs) return `Grants are paused for jobs for ${seconds(jobPauseMs)}, ${reason}.`;
+    return `Grants are paused for ${seconds(pauseMs)}, ${reason}.`;
   }
 
   /** The last recovery, if there was one. */
   get status(): RecoveryStatus | undefined {
     if (!this.#last) return undefined;
-    const { cause, at, tokenFloor } = this.#last;
-    const resumesIn = this.isPaused ? Math.max(0, Math.ceil(this.#endsMs - this.#options.clock.now())) : 0;
-    return { cause, at, tokenFloor, resumesIn, message: describeLoss(this.#last) };
+    const { cause, at, tokenFloor, pauseMs, jobPauseMs } = this.#last;
+    const leftOf = (ms: number) => Math.max(0, Math.ceil(this.#sinceMs + ms - this.#options.clock.now()));
+    return {
+      cause,
+      at,
+      tokenFloor,
+      resumesIn: this.isPaused && !this.isOnlyForJobs ? leftOf(pauseMs) : 0,
+      ...this.isPaused && jobPauseMs !== undefined && { jobsResumeIn: leftOf(jobPauseMs) },
+      message: describeLoss(this.#last),
+    };
   }
 
   /** Continues the journal's recovery, once the table is restored. `report` is called once per recovery. */
@@ -216,17 +265,34 @@ export class Recovery {
   }
 
   #pause(): void {
-    const { clock, timers, apply } = this.#options;
-    const last = this.#last!;
-    this.#endsMs = clock.now() + last.pauseMs;
-    timers.set(this.#task, this.#endsMs);
-    if (last.state !== "requested") return;
-    apply({ ...last, isDoubtful: last.cause !== "power" && last.pauseMs > 0 });
-    this.#save({ ...last, state: last.pauseMs > 0 ? "paused" : "over", at: Math.round(clock.wallMs()) });
+    const { clock, timers } = this.#options;
+    this.#sinceMs = clock.now();
+    if (this.#last!.state === "requested") this.#apply(this.#last!);
+    const { pauseMs, jobPauseMs } = this.#last!;
+    timers.set(this.#task, this.#sinceMs + (this.isOnlyForJobs ? jobPauseMs! : pauseMs));
+  }
+
+  /** REQUESTED → PAUSED, or OVER if nothing is missing. */
+  #apply(requested: SavedRecovery): void {
+    const { clock, apply, defaultGraceMs } = this.#options;
+    // A power failure loses only locks whose grace period its own pause is known to cover.
+    const isDoubtful = requested.cause !== "power" && requested.pauseMs > 0;
+    const loss = merge(requested, { ...requested, pauseMs: isDoubtful ? defaultGraceMs : 0 });
+    apply({ ...loss, isDoubtful });
+    const isMissing = loss.pauseMs > 0 || loss.jobPauseMs !== undefined;
+    this.#save({ ...loss, state: isMissing ? "paused" : "over", at: Math.round(clock.wallMs()) });
     this.#report(this.status!);
   }
 
-  /** Ends the pause, if there is one. */
+  #onPauseOver(now: number): void {
+    const last = this.#last!;
+    if (last.state !== "paused" || last.jobPauseMs === undefined) return this.resume(now);
+    this.#options.timers.set(this.#task, this.#sinceMs + last.jobPauseMs);
+    this.#save({ ...last, state: "jobs-paused" });
+    this.#options.onResume(now);
+  }
+
+  /** Ends the pause, including that of jobs, if there is one. */
   resume(now: number): void {
     if (!this.isPaused) return;
     this.#options.timers.set(this.#task, Infinity);

@@ -13,6 +13,8 @@ export interface RepairOptions {
   readonly cause?: "rollback" | "quorum" | undefined;
   /** Makes all later tokens exceed this. */
   readonly tokensAbove?: number | undefined;
+  /** The clients' default grace period, which the pause must cover. See also `Head.lossPauseMs`. */
+  readonly pauseMsMin?: number | undefined;
 }
 
 /** The outcome of a repair. */
@@ -26,8 +28,6 @@ export interface Known extends RepairOptions {
   /** The highest token that it shows. */
   readonly token: number;
   readonly wallMs: number;
-  /** See `Head.lossPauseMs`. */
-  readonly pauseMsMin?: number | undefined;
 }
 
 /** Returns a number above the tokens that the missing part of a journal can have had. */

@@ -17,7 +17,7 @@ import {
   LIST_PARTIES_MAX,
   WHO_PARTIES_MAX,
 } from "../../client/protocol/limits.ts";
-import type { ClientProfile, Guarantee, NameState } from "../../client/protocol/messages.ts";
+import type { ClientProfile, Guarantee, LockKind, NameState } from "../../client/protocol/messages.ts";
 import { CONFLICTS, type Mode } from "../../client/protocol/modes.ts";
 import type { Admission, Admitter, Candidate } from "../lock/admission.ts";
 import type {
@@ -38,6 +38,7 @@ import { LockTable } from "../lock/table.ts";
 import { assert } from "../runtime/assert.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
 import type { Timers } from "../runtime/deadlines.ts";
+import type { Limits } from "../runtime/limits.ts";
 import { type Deferred, deferred, getOrCreate } from "../runtime/portable.ts";
 import { forEachInSlices, ITEMS_PER_SLICE } from "../runtime/slices.ts";
 import { isPlainName } from "./directory/file_names.ts";
@@ -52,6 +53,7 @@ import {
 import type { Replay, ReplayedSession } from "./journal/replay.ts";
 import type { ExternalMode, LockFiles, LockFilesHost } from "./directory/lock_files/lock_files.ts";
 import { type Loss, Recovery } from "./recovery.ts";
+import { Reservations } from "./reservations.ts";
 import { Values } from "./values.ts";
 
 /** A session is paused while this many of its requests wait for an NFS worker. */
@@ -86,7 +88,7 @@ export interface StoreOptions {
   readonly effects: EffectSink;
   readonly clock: Clock;
   readonly timers: Timers;
-  readonly limits: LockTableLimits;
+  readonly limits: LockTableLimits & Partial<Pick<Limits, "defaultGraceMs" | "graceMsMax">>;
   /** Without it, nothing is saved and tokens start at 1. */
   readonly persistence?: Persistence;
   /** Set for a standby's store, which stays empty and only reports on the active daemon's. */
@@ -128,6 +130,7 @@ export class Store implements Admitter {
   readonly values: Values;
   /** The owner of the sessions starts it, in a batch. */
   readonly recovery: Recovery;
+  readonly reservations: Reservations = new Reservations();
   /**
    * Set by the owner of the sessions. Responses that come later are delayed while this is true. Otherwise a
    * batch of large responses would overflow the output buffer, and disconnect a healthy client.
@@ -137,6 +140,8 @@ export class Store implements Admitter {
   readonly #persistence: Persistence | undefined;
   readonly #writer: JournalWriter | undefined;
   readonly #files: LockFiles | undefined;
+  /** The jobs' records, by name. */
+  readonly #jobs: ReadonlyMap<string, unknown>;
   readonly #queries = new Map<SessionId, Queries>();
   /** The last token of a store without persistence. */
   #token = 0;
@@ -157,10 +162,12 @@ export class Store implements Admitter {
     this.values = new Values(this.map(VALUES_MAP), limits);
     const epochMs = () => this.epochMs;
     const table = this.table = new LockTable({ admitter: this, journal, effects, timers, limits, epochMs });
+    this.#jobs = this.map("jobs");
     this.recovery = new Recovery({
       saved: this.map("recovery"),
       clock,
       timers,
+      defaultGraceMs: Math.min(limits.defaultGraceMs ?? 0, limits.graceMsMax ?? Infinity),
       apply: (loss) => this.#applyRecovery(loss),
       onResume: (now) => table.retryAll(now),
     });
@@ -183,8 +190,9 @@ export class Store implements Admitter {
     return this.#persistence?.outage ?? this.#options.standby?.outage();
   }
 
-  get pauseText(): string | undefined {
-    return this.recovery.pauseText;
+  pauseTextFor(name: string, kind?: LockKind): string | undefined {
+    const isResumed = this.recovery.isOnlyForJobs && kind !== "job" && !this.#jobs.has(withoutSlot(name));
+    return isResumed ? undefined : this.recovery.pauseText;
   }
 
   /** Whether the store can currently process requests. */
@@ -194,7 +202,7 @@ export class Store implements Admitter {
 
   /** A current problem, which may be set even while the store is available. Never contains lock names. */
   get problem(): string | undefined {
-    return this.outage ?? this.pauseText ?? this.#files?.problem;
+    return this.outage ?? this.recovery.pauseText ?? this.#files?.problem;
   }
 
   /** Releases the kernel locks, because the term has ended. Idempotent. */
@@ -206,7 +214,7 @@ export class Store implements Admitter {
   // Admissions, for the table
 
   admit(candidate: Candidate, modes: Mode): Admission {
-    if (this.recovery.isPaused) return "external";
+    if (this.pauseTextFor(candidate.resource.name, candidate.request.kind) !== undefined) return "external";
     const admission = this.#files?.admit(candidate, modes) ?? true;
     if (admission !== true) return admission;
     const token = this.nextToken();
@@ -348,6 +356,7 @@ export class Store implements Admitter {
       ttlMs: ttlMs ?? Infinity,
     };
     this.table.restore(this.table.sessions.get(session)!, acquire, { ...saved, ...times }, clock.now());
+    this.reservations.restore(this.table.sessions.get(session)!.requests.get(lock)!);
   }
 
   // Commands
@@ -435,7 +444,7 @@ export class Store implements Admitter {
       names,
       (name, done) => this.#files!.inspect(name, done),
       (found) => {
-        const message = this.pauseText;
+        const message = this.pauseTextFor(name);
         const own: ExternalMode = message ? { code: "STORE_UNAVAILABLE", message } : found.get(name) ?? null;
         const isHeld = this.table.resources.withSlots(name).some(({ held }) => held.size > 0);
         if (own && typeof own === "object" && !isHeld) return { type: "refused", session, request, ...own };

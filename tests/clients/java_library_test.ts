@@ -1,8 +1,11 @@
 // Builds the Java client's JAR with Maven, and tests it with JUnit, with Spring Boot and with its guide.
-import { deepEqual, match } from "node:assert/strict";
+import { deepEqual, doesNotMatch, match } from "node:assert/strict";
 import { cpSync } from "node:fs";
 import { basename } from "node:path";
+import { endPause } from "../support/daemon/backup.ts";
+import { restartWithRecovery } from "../support/daemon/recovery.ts";
 import { codeBlocks } from "../support/document_code.ts";
+import { eventually } from "../support/eventually.ts";
 import { hasTool } from "../support/tools.ts";
 import { buildDirectory, JAVA, JAVA_CLIENT, javac, JVM_FLAGS, maven, run } from "./drivers/java.ts";
 import { libraries, SPRING, STACKS } from "./java/spring/stacks.ts";
@@ -84,6 +87,29 @@ for (const stack of STACKS) {
     },
   );
 }
+
+Deno.test("Java: [P-198] after a recovery, ShedLock's unlock frees the name and blames no task", {
+  ignore: !JAVA.isInstalled() || !hasTool("mvn"),
+}, async () => {
+  await using stage = new Stage(JAVA);
+  const server = await stage.server();
+  const jars = `${await jar()}:${await libraries(STACKS.at(-1)!)}`;
+  const classPath = await javac([`${SPRING}/ShedLockRecovery.java`], jars);
+  const program = ["application.ShedLockRecovery", `${stage.directory}/recovered`];
+  const recover = async (): Promise<void> => {
+    const rival = stage.rival(server);
+    await eventually("the tasks run", async () => (await rival.who("shedlock/kept")).heldCount > 0, 30_000);
+    await restartWithRecovery(server);
+    await endPause(server.url);
+    stage.file("recovered", "");
+  };
+  const [output] = await Promise.all([
+    run(["java", ...JVM_FLAGS, "-cp", classPath, ...program], [`DISTRILOCK_SERVER=${stage.address(server)}`]),
+    recover(),
+  ]);
+  match(output, /The server ended the .*plain.* before lockAtMostFor/);
+  doesNotMatch(output, /outlasted/);
+});
 
 /** Runs an application whose only setting is the server's address. */
 async function expectToLock(jars: readonly string[], server: string): Promise<void> {

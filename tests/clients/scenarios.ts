@@ -7,7 +7,9 @@ import { deepEqual, doesNotMatch, equal, match, ok, rejects } from "node:assert/
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Client } from "../../client/mod.ts";
 import { testAccessKey } from "../support/daemon/access_keys.ts";
+import { endPause } from "../support/daemon/backup.ts";
 import { hasOpenssl, makeCertificates } from "../support/daemon/certificates.ts";
+import { restartWithRecovery } from "../support/daemon/recovery.ts";
 import { NO_ETCD } from "../support/etcd/etcd_cluster.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { NameServers } from "../support/faults/name_servers.ts";
@@ -638,6 +640,20 @@ scenario(
     ok(await rival.tryAcquire("a"));
   },
 );
+
+scenario("[P-198] releasing a lease that a recovery has taken frees its name", {
+  needs: "leases",
+}, async (stage) => {
+  const { driver, rival, server } = await stage.start();
+  const lease = driver.send("lease", { name: "a", ttlMs: LONG_TTL_MS });
+  await lease.succeeds();
+  await restartWithRecovery(server);
+  await endPause(server.url);
+  await driver.send("renew", { target: lease.id, ttlMs: LONG_TTL_MS }).fails("lost");
+  equal(await rival.tryAcquire("a"), null);
+  await driver.release(lease).fails("lost");
+  ok(await rival.tryAcquire("a"));
+});
 
 scenario("acquiring a lease with the caller's key is idempotent", { needs: "leases" }, async (stage) => {
   const { driver } = await stage.start();

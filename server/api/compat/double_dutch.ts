@@ -202,7 +202,9 @@ class DutchLocks {
     this.#authenticate(request);
     const { leases } = this.#context;
     const name = readDutchName(text);
-    const lease = leases.lookUp({ ...request.caller, key }, name);
+    const holder = { ...request.caller, key };
+    const lease = leases.lookUp(holder, name);
+    if (!lease && leases.endReservation(holder, { name })) return "released";
     if (!lease) throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is not held with this key.` });
     await leases.release(lease);
     return "released";

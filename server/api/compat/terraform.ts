@@ -59,7 +59,10 @@ export function terraformRoutes(context: HttpContext): Routes {
       }
       const name = nameOf(request);
       const key = keyOf(name, String(ID));
-      const lease = leases.lookUp({ ...request.caller, key }, name);
+      const holder = { ...request.caller, key };
+      // After an error, the tools would advise a force-unlock of a state that is free.
+      if (leases.endReservation(holder, { name, isExact: true })) return json({});
+      const lease = leases.lookUp(holder, name);
       if (lease) await leases.release(lease);
       else if (ID !== undefined && leases.hasEnded(caller, key)) {
         throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is no longer held.` });

@@ -33,12 +33,12 @@ export function leaseRoutes(context: HttpContext): Routes {
     "POST /v1/locks": (request) => acquire(request, context),
     "GET /v1/locks/:lock": (request) => currentState(leases, byId(request)),
     "DELETE /v1/locks/:lock": async (request) => {
-      const lease = byId(request);
+      const [holder, id] = [keyHolderOf(request), leaseIdOf(request)];
       const { precondition, fields } = splitPrecondition(releaseFields(request));
       // Rejects unknown fields.
-      readRest("release", fields, { lock: lease.request });
-      await leases.release(lease, precondition);
-      return json({ lock: lease.id });
+      readRest("release", fields, { lock: 1 });
+      await leases.releaseById(holder, id, precondition);
+      return json({ lock: id });
     },
     "POST /v1/locks/:lock/renew": async (request) => {
       const lease = byId(request);
@@ -132,9 +132,12 @@ function keyHolderOf(request: HttpRequest): KeyHolder {
 
 /** Looks up the lease whose id is in the path. Throws a {@link Refusal}. */
 export function findById(request: HttpRequest, leases: Leases): Lease {
-  const holder = keyHolderOf(request);
+  return leases.findById(keyHolderOf(request), leaseIdOf(request));
+}
+
+function leaseIdOf(request: HttpRequest): string {
   const { lock: id = "" } = request.params;
-  if (/\.\d+$/.test(id)) return leases.findById(holder, id);
+  if (/\.\d+$/.test(id)) return id;
   const message = `Invalid lock id ${JSON.stringify(id)}: use the "lock" field of the acquire response.`;
   throw new Refusal({ code: "NOT_HELD", message });
 }

@@ -20,6 +20,7 @@ export interface SavedSession {
   readonly account?: string | undefined;
   readonly isConnectionless?: boolean | undefined;
   readonly proxy?: string | undefined;
+  readonly isJobsOnly?: boolean | undefined;
   readonly sinceMs: number;
   /** When the grace period ends, if the session is detached. */
   readonly detachedUntilMs?: number | undefined;

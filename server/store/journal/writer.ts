@@ -144,7 +144,7 @@ export class JournalWriter implements TableJournal {
   ): void {
     assert(this.#state.name !== "restoring", "no session opens during a restore");
     const { validForMs, epochMs } = this.#options;
-    const { graceMs = 0, digest, subject, account, isConnectionless, proxy } = params;
+    const { graceMs = 0, digest, subject, account, isConnectionless, proxy, isJobsOnly } = params;
     if (graceMs === 0 && !this.#recordsAll) return;
     const saved: SavedSession = {
       client,
@@ -154,6 +154,7 @@ export class JournalWriter implements TableJournal {
       account,
       isConnectionless,
       proxy,
+      isJobsOnly,
       sinceMs: Math.round(epochMs + now),
       validForMs: graceMs === 0 ? validForMs : undefined,
     };

@@ -10,6 +10,8 @@ import distrilock.LockRequest;
 import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
 import net.javacrumbs.shedlock.core.AbstractSimpleLock;
 import net.javacrumbs.shedlock.core.ClockProvider;
 import net.javacrumbs.shedlock.core.ExtensibleLockProvider;
@@ -75,7 +77,11 @@ public final class DistrilockLockProvider implements ExtensibleLockProvider {
         releaseAfter(
             Duration.between(ClockProvider.now(), lockConfiguration.getLockAtLeastUntil()));
       } catch (LockLostException e) {
-        warn("A task outlasted its " + lease + ". Check lockAtMostFor.", e);
+        if (ClockProvider.now().isBefore(lockConfiguration.getLockAtMostUntil())) {
+          warn("The server ended the " + lease + " before lockAtMostFor.", e);
+        } else {
+          warn("A task outlasted its " + lease + ". Check lockAtMostFor.", e);
+        }
       } catch (LockException e) {
         warn("Cannot release the " + lease + ". It ends after lockAtMostFor.", e);
       }
@@ -86,6 +92,10 @@ public final class DistrilockLockProvider implements ExtensibleLockProvider {
       if (delay.toMillis() > 0) {
         try {
           lease.renew(delay.plus(RELEASE_MARGIN), delay);
+        } catch (LockLostException e) {
+          CompletableFuture.delayedExecutor(delay.toMillis(), TimeUnit.MILLISECONDS)
+              .execute(this::endReservation);
+          throw e;
         } catch (LockException e) {
           if (!e.code().equals("LIMIT")) {
             throw e;
@@ -95,6 +105,20 @@ public final class DistrilockLockProvider implements ExtensibleLockProvider {
         }
       }
       lease.release();
+    }
+
+    /**
+     * After a recovery, the server reserves the name for all of lockAtMostFor. It accepts a release
+     * of the lost lease, but no minimum hold [P-198].
+     */
+    private void endReservation() {
+      try {
+        lease.release();
+      } catch (LockLostException e) {
+        // The unlock has reported the loss.
+      } catch (LockException e) {
+        warn("Cannot release the " + lease + ". It ends after lockAtMostFor.", e);
+      }
     }
 
     @Override
