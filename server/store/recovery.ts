@@ -36,7 +36,7 @@ const CAUSES: Readonly<Record<RecoveryCause, string>> = {
   power: "a power failure",
   repair: "a repair of the journal",
   restore: "a restore from a backup",
-  rollback: "a rollback of the store",
+  rollback: "a rollback or move of the store",
   quorum: "a forced etcd quorum",
   failover: "a failover of the database",
 };

@@ -62,7 +62,7 @@ Deno.test("[I-21] a changed byte in a local journal is reported, and can be repa
 
   await after[Symbol.asyncDispose]();
   const rolledBack = await run(...argsOf(runbookBlock("The store was restored from a snapshot")));
-  match(rolledBack.output, /after a rollback of the store/);
+  match(rolledBack.output, /after a rollback or move of the store/);
   deepEqual(Buffer.from(Deno.readFileSync(`${file}.damaged`)), bytes, "the first copy is kept");
 });
 

@@ -224,3 +224,20 @@ Deno.test(
     deepEqual([await tryToTake(daemon, "lease"), await tryToTake(daemon, "free")], [423, 503]);
   },
 );
+
+Deno.test("after a failover without proof, a lease's holder ends its reservation", { ignore }, async () => {
+  await using service = await startService("--default-grace=2s");
+  const { pair, active, standby, daemons } = service;
+  await pair.stopReplication();
+  const rest = new RestPeer(standby);
+  const { lock, key } = await rest.acquire({ name: "task", ttl: 3_600_000 });
+  await Promise.all([pair.primary.crash(), pause(1_500)]);
+  await pair.promote();
+  await untilLogged(daemons, /"store.recovery"/);
+  await endPause(active.url);
+  await untilGranting(standby);
+  equal(await tryToTake(standby, "task"), 423);
+  match((await runCommand(active.url, ["status"])).output, /still reserved[^]*task/);
+  equal((await rest.request(`DELETE /v1/locks/${lock}`, { key })).body.error.code, "NOT_HELD");
+  equal(await tryToTake(standby, "task"), 201);
+});
