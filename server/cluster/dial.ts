@@ -8,7 +8,8 @@ import { PENDING_LOOKUPS } from "../../client/typescript/transport/transport.ts"
 import { closeQuietly, mayUseUnixSocket, type Socket, unixSocket } from "../net/socket.ts";
 import { within } from "../runtime/within.ts";
 import type { ActiveDaemon } from "../store/election.ts";
-import type { Exchange, PeerReport } from "../store/kv/peers.ts";
+import type { PeerReport } from "../store/kv/peer_report.ts";
+import type { Exchange } from "../store/kv/peers.ts";
 import { type Hello, MessageReader, writeJson } from "./wire.ts";
 
 /** The time for connecting, and again for the response. */

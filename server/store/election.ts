@@ -8,7 +8,7 @@ import type { Guarantee } from "../../client/protocol/messages.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import type { Timers } from "../runtime/deadlines.ts";
 import { randomString } from "../runtime/random_string.ts";
-import type { PeerReport } from "./kv/peers.ts";
+import type { PeerReport } from "./kv/peer_report.ts";
 import type { Persistence } from "./store.ts";
 
 /** The random bytes in a term id. */

@@ -107,7 +107,7 @@ function postgresFaults(cluster: Cluster, pair: PostgresPair, daemon: Node): Fau
   ];
 }
 
-/** Each lasts less than the guard, and spares the daemons. The simulator has the failovers without a proof. */
+/** Each lasts less than the guard, and spares the daemons. The simulator has those without a proof. */
 function asynchronousPromotions({ world, daemons }: Cluster, pair: PostgresPair): Fault[] {
   const promote = async (how: "crash" | "stop", lagMs: number, downMs: number) => {
     if (lagMs > 0) await pair.stopReplication();

@@ -22,7 +22,7 @@ export class Database {
   fullUntilMs = 0;
   /** Until then, the database refuses connections. */
   downUntilMs = 0;
-  /** The last revision before the servers were upgraded from journal format 1, if the run begins with that. */
+  /** The last revision before the servers left journal format 1, if the run begins with that. */
   readonly formatOneRevision: number | undefined;
   readonly #pollFormatOne: (() => void) | undefined;
   /** Until then, PostgreSQL cancels most waits for its synchronous replica. */
@@ -40,7 +40,11 @@ export class Database {
     this.state.traits = { ...POSTGRES, hasLosslessFailover: world.random.oneIn(3) };
     this.state.hasReplica = !world.random.oneIn(6);
     if (!world.random.oneIn(4) || this.state.traits.hasLosslessFailover) return;
-    this.#pollFormatOne = startFormatOne(this);
+    this.#pollFormatOne = startFormatOne(
+      this.state as FakePostgres,
+      this.keys,
+      (text) => this.world.log(text),
+    );
     this.formatOneRevision = this.state.revision;
   }
 

@@ -39,8 +39,8 @@ function isQuiet({ cluster, quietSinceMs }: Context): boolean {
 }
 
 /**
- * Promotes a replica that lags, while nothing else goes wrong, or only a standby stops in good order. No daemon
- * may start a recovery, and the checker allows no loss.
+ * Promotes a replica that lags, while nothing else goes wrong, or only a standby stops in good order. No
+ * daemon may start a recovery, and the checker allows no loss.
  */
 export async function switchOver(context: Context): Promise<void> {
   const { cluster, application: { checker }, random } = context;
@@ -72,9 +72,9 @@ export async function switchOver(context: Context): Promise<void> {
 }
 
 /**
- * Promotes a replica that lacks the last seconds, in which anything may have happened. A daemon that skips the
- * recovery although another one has confirmed something then fails the checker, which allows no loss until
- * there is a recovery.
+ * Promotes a replica that lacks the last seconds, in which anything may have happened. A daemon that skips
+ * the recovery although another one has confirmed something then fails the checker, which allows no loss
+ * until there is a recovery.
  */
 export async function failOverAsynchronously(context: Context): Promise<void> {
   const { cluster, application: { checker }, random } = context;

@@ -1,17 +1,15 @@
 /**
- * A daemon of the release with journal format 1, which knows no guards. It has written the first head, and takes
- * over whenever the database shows a head of that format on a new timeline. It serves no clients.
+ * A daemon of the release with journal format 1, which knows no guards. It has written the first head, and
+ * takes over whenever the database shows a head of that format on a new timeline. It serves no clients.
  *
  * @module
  */
 import { put } from "../../server/store/kv/calls.ts";
-import { decodeValue, encodeValue, type Head } from "../../server/store/kv/keys.ts";
+import { decodeValue, encodeValue, type Head, type Keys } from "../../server/store/kv/keys.ts";
 import type { FakePostgres } from "../support/postgres/fake_postgres.ts";
-import type { Database } from "./database.ts";
 
 /** Writes the first head, and returns the function that lets the daemon poll once. */
-export function startFormatOne({ state, keys, world }: Database): () => void {
-  const postgres = state as FakePostgres;
+export function startFormatOne(postgres: FakePostgres, keys: Keys, log: (text: string) => void): () => void {
   const takeOver = (last?: Head) => {
     const sequence = last ? last.sequence + 2 ** 32 : 1;
     const term = `old${postgres.revision}`;
@@ -33,7 +31,7 @@ export function startFormatOne({ state, keys, world }: Database): () => void {
     const active = { link: 1, version: "0.1.0", term, name: "old", host: "old", port: 13_125, key: "old" };
     const then = [put(keys.head, encodeValue(head)), put(keys.active, encodeValue(active))];
     postgres.transact({ when: [], then, otherwise: [] });
-    world.log("a daemon of format 1 takes over");
+    log("a daemon of format 1 takes over");
   };
   takeOver();
   return () => {

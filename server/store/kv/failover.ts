@@ -19,7 +19,8 @@ import {
 import { Guards } from "./guard.ts";
 import type { Head, Keys } from "./keys.ts";
 import { isRolledBack, type Lineage, type SuspectedLoss } from "./lineage.ts";
-import { type Exchange, type PeerReport, Peers } from "./peers.ts";
+import type { PeerReport } from "./peer_report.ts";
+import { type Exchange, Peers } from "./peers.ts";
 import { Rivals, twoPrimaries } from "./rivals.ts";
 import { type Confirmed, isOvertaken, Survivor } from "./survivor.ts";
 import type { Continuation, KvTerm } from "./term.ts";
@@ -129,8 +130,8 @@ export class Failover {
   }
 
   /**
-   * Undefined if this daemon may link to the active one. Until the head has moved, the database may be a copy,
-   * whose active daemon serves the original. The result then says what is known of that daemon.
+   * Undefined if this daemon may link to the active one. Until the head has moved, the database may be a
+   * copy, whose active daemon serves the original. The result then says what is known of that daemon.
    */
   get unlinkedState(): ActiveState | undefined {
     const { isLive, state: { stored } } = this.#lastRead!;
@@ -233,7 +234,7 @@ export class Failover {
     return { fields: { ...this.#guards.stamp(clock.wallMs()), ...time }, beforeSend };
   }
 
-  /** Returns how a term continues the journal. `replaced` is the head that it has replaced, if that is known. */
+  /** Returns how a term continues the journal. `replaced` is the head that it has replaced, if known. */
   continuationFor({ head }: StoredHead, replaced: Head | undefined): Continuation {
     const { clock } = this.#options;
     const [survivor, confirmed] = [this.#survivor, this.#survivor.confirmed];

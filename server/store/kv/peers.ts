@@ -8,32 +8,12 @@
 import type { Clock } from "../../runtime/clock.ts";
 import type { ActiveDaemon } from "../election.ts";
 import type { Head } from "./keys.ts";
-import type { Epoch } from "./lineage.ts";
-import type { ConfirmedHead } from "./survivor.ts";
+import type { PeerReport } from "./peer_report.ts";
 
 /** Polls are more frequent, but each exchange costs a connection. */
 const EXCHANGE_INTERVAL_MS = 200;
 /** Far more than a cluster has daemons. */
 const REPORTS_MAX = 64;
-
-/** One daemon's view of the database. */
-export interface PeerReport {
-  /** The id of its process, and its server name. */
-  readonly daemon: string;
-  readonly name: string;
-  /** The latest timeline on which it knows a head to have been written. It refuses all earlier ones. */
-  readonly epoch: Epoch | undefined;
-  /** The address at which it reaches the database. */
-  readonly address: string | undefined;
-  /** The head of its copy of the journal, if it has one. */
-  readonly confirmed: ConfirmedHead | undefined;
-  /** Whether the database has recently confirmed its term. */
-  readonly isServing: boolean;
-  /** The highest sequence of any head for which it has sent a takeover, whatever the outcome. */
-  readonly triedSequence: number;
-  /** Whether it is exiting, and will send no more takeovers. */
-  readonly hasLeft: boolean;
-}
 
 /** "absent" means that the connection has failed, as after the process has exited. */
 export type PeerResponse = PeerReport | "silent" | "absent";

@@ -9,18 +9,13 @@ import { type DatabaseIdentity, hasIdentityChanged, isOtherCluster } from "./cal
 import { DRIFT_FACTOR } from "./guard.ts";
 import type { JournalCopy } from "./journal_copy.ts";
 import type { Guard, Head } from "./keys.ts";
+import type { ConfirmedHead } from "./peer_report.ts";
 
 /** The journal as of the last head whose output this daemon may have released. */
 export interface Confirmed {
   readonly head: Head;
   readonly copy: JournalCopy;
 }
-
-/** The part of a confirmed head that shows whether a database has moved on without it. */
-export type ConfirmedHead = Pick<
-  Head,
-  "clusterId" | "timeline" | "daemon" | "term" | "firstSequence" | "sequence" | "token" | "writtenAtMs"
->;
 
 /**
  * What a daemon knew when it first saw a later timeline: which standbys must answer for the proof to be

@@ -243,8 +243,8 @@ function firstHead(basis: TakeoverBasis, term: string, wallMs: number): Head {
   const firstSequence = loss ? Math.max(sequence, loss.sequence) + LOSS_SEQUENCE_STEP : sequence + 1;
   const cause = loss?.cause ?? last?.loss;
   const isNewEpoch = identity.timeline !== undefined && (loss || identity.timeline !== last?.timeline);
-  // Another replica may have been promoted too, and its recovery has put the tokens ahead of the clock. It can
-  // have the same timeline as this one, so nothing else shows that.
+  // Another replica may have been promoted too, and its recovery has put the tokens ahead of the clock. It
+  // can have the same timeline as this one, so nothing else shows that.
   const mayHaveTwin = last !== undefined && (identity.timeline ?? 1) > 1;
   const twinFloor = mayHaveTwin
     ? floorAfterLoss(token, Math.min(last.writtenAtMs ?? wallMs, wallMs), wallMs)

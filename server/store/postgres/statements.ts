@@ -17,7 +17,7 @@ export interface Schema {
 /** The statements that use the table. None depends on the session's `search_path`. */
 export interface TableStatements {
   readonly create: string;
-  /** Each value that is put has a parameter of its own, because the driver would send an array as hex text. */
+  /** Each value that is put has its own parameter, because the driver would send an array as hex text. */
   transact(putCount: number): string;
   readonly list: string;
   readonly readState: string;

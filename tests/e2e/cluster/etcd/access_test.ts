@@ -277,7 +277,7 @@ Deno.test({
     const file = `${directory.path}/password`;
     Deno.writeTextFileSync(file, "other-secret\n");
     const args = ["--etcd", cluster.urls, "--etcd-user", "other", "--etcd-password-file", file];
-    const { text, exitCode } = await runDoctor(args, () => undefined);
+    const { text, exitCode } = await runDoctor(args);
     equal(exitCode, 1);
     match(text, /fail\s+trial .*\n\s+→ grant the user read and write permission on --etcd-prefix/);
   },
@@ -423,7 +423,6 @@ Deno.test({
     const examine = async () => {
       const { text, exitCode } = await runDoctor(
         ["--etcd", cluster.urls, "-o", "json"],
-        () => undefined,
       );
       const { findings } = JSON.parse(text) as { findings: { check: string; verdict: string }[] };
       const of = (check: string) =>
@@ -453,7 +452,7 @@ Deno.test({
     await using cluster = await EtcdCluster.start({ members: 1, flags: ["--bcrypt-cost", "4"] });
     const user = userFlags(directory.path, "distrilock");
     const warns = async (...flags: string[]) => {
-      const { text, exitCode } = await runDoctor(["--etcd", cluster.urls, ...flags], () => undefined);
+      const { text, exitCode } = await runDoctor(["--etcd", cluster.urls, ...flags]);
       equal(exitCode, 0, text);
       return /warn\s+user\s+authentication is disabled in etcd/.test(text);
     };
@@ -471,7 +470,7 @@ Deno.test({
     await using cluster = await EtcdCluster.start({ flags: ["--bcrypt-cost", "4"] });
     await enableUsers(cluster);
     const flags = ["--etcd", cluster.urls, ...userFlags(directory.path, "distrilock")];
-    const { text, exitCode } = await runDoctor(flags, () => undefined);
+    const { text, exitCode } = await runDoctor(flags);
     equal(exitCode, 0, text);
     match(text, /ok\s+members\s+3 members respond/);
 
@@ -494,7 +493,7 @@ Deno.test({
     using directory = temporaryDirectory();
     await using cluster = await EtcdCluster.start({ members: 1 });
     const flags = ["--etcd", `http://127.0.0.1:1,${cluster.urls}`, ...userFlags(directory.path, "root")];
-    const { text } = await runDoctor(flags, () => undefined);
+    const { text } = await runDoctor(flags);
     deepEqual(text.match(/^\w+ +members .*/gm)?.map((line) => line.replace(/ +/g, " ")), [
       "warn members etcd endpoint http://127.0.0.1:1 does not respond",
     ]);
@@ -507,7 +506,7 @@ Deno.test({
   async fn() {
     await using one = await EtcdCluster.start({ members: 1 });
     await using other = await EtcdCluster.start({ members: 1 });
-    const { text, exitCode } = await runDoctor(["--etcd", `${one.urls},${other.urls}`], () => undefined);
+    const { text, exitCode } = await runDoctor(["--etcd", `${one.urls},${other.urls}`]);
     equal(exitCode, 1);
     match(text, /fail\s+members\s+The etcd endpoints belong to different clusters/);
   },

@@ -154,6 +154,22 @@ Deno.test("a server that its standby has replaced in the lost commits has no pro
   }
 });
 
+Deno.test("a standby that has taken over in the lost commits says so as it leaves", { ignore }, async () => {
+  await using service = await startService("--default-grace=60s");
+  const { pair, active, standby } = service;
+  await pair.stopReplication();
+  active.kill("SIGSTOP");
+  await untilGranting(standby);
+  await pair.primary.crash();
+  active.kill("SIGCONT");
+  await untilLogged([standby], /"cluster.stepped_down"/);
+  standby.kill("SIGTERM");
+  await standby.status;
+  await pair.promote();
+  match(`${(await untilLogged([active], /"store.failover"/)).finding}`, /has tried to take over/);
+  equal(await tryToTake(active, "a"), 503);
+});
+
 Deno.test("only a new process waits for the guard, and holders outlast that", { ignore }, async () => {
   await using service = await startService("--default-grace=10s");
   const { pair, active, standby, daemons } = service;
@@ -238,6 +254,6 @@ Deno.test("after a failover without proof, a lease's holder ends its reservation
   await untilGranting(standby);
   equal(await tryToTake(standby, "task"), 423);
   match((await runCommand(active.url, ["status"])).output, /still reserved[^]*task/);
-  equal((await rest.request(`DELETE /v1/locks/${lock}`, { key })).body.error.code, "NOT_HELD");
+  equal((await rest.request(`DELETE /v1/locks/${lock}`, { key })).body.code, "NOT_HELD");
   equal(await tryToTake(standby, "task"), 201);
 });
