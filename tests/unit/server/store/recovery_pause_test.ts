@@ -2,6 +2,9 @@
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { connect, type RecoveryStatus } from "../../../../client/mod.ts";
 import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
+import { Timers } from "../../../../server/runtime/deadlines.ts";
+import { Replay } from "../../../../server/store/journal/replay.ts";
+import { lastRecoveryOf, Recovery, requestRecovery } from "../../../../server/store/recovery.ts";
 import { type DaemonFixture, startDaemon, temporaryDirectory } from "../../../support/daemon/daemon.ts";
 import { connectRaw } from "../../../support/daemon/raw_peer.ts";
 import { declareRollback } from "../../../support/daemon/recovery.ts";
@@ -155,4 +158,19 @@ Deno.test("[P-154] the pause covers the default grace period, even if no known s
   await server.recover(["--default-grace=5m"]);
   ok((await server.status()).resumesIn > 290_000);
   match(await server.recover([], ["--default-grace=7m"]), /grants pause for 420 s/);
+});
+
+Deno.test("[P-154] the default grace period does not prolong the pause after a power failure", () => {
+  const replay = new Replay();
+  requestRecovery(replay, { cause: "power", pauseMs: 5_000 });
+  const recovery = new Recovery({
+    saved: new Map([["last", lastRecoveryOf(replay)!]]),
+    clock: { now: () => 0, wallMs: () => 0 },
+    timers: new Timers(),
+    defaultGraceMs: 120_000,
+    apply() {},
+    onResume() {},
+  });
+  recovery.start(() => {});
+  equal(recovery.status!.resumesIn, 5_000);
 });

@@ -144,6 +144,19 @@ Deno.test("[P-153] [P-198] only the current attempt ends a reservation", async (
   match((await release(rest, grant.key, `name=a&token=${token}`)).body.detail, RELEASED);
 });
 
+Deno.test("[P-198] an attempt that the store has lost ends the reservation with its own token", async () => {
+  await using cluster = new TestCluster();
+  const { rest } = await cluster.start();
+  const { key } = await lease(rest);
+  const { revision } = cluster.etcd;
+  const { token } = (await rest.request("POST /v1/lease/attempt", { key, body: { attempt: 1 } })).body;
+  cluster.etcd.rollBack(revision);
+  await cluster.logged("store.recovery");
+  const isReleased = async () =>
+    RELEASED.test((await release(rest, key, `name=a&token=${token}`)).body.detail);
+  await eventually("the release ends the reservation", isReleased);
+});
+
 Deno.test("[I-20] [P-198] the minimum hold of a lease outlasts the release of its reservation", async () => {
   await using server = await recoverAfter((rest) => lease(rest, { atLeast: HOUR_MS / 2 }));
   const { rest, before: { key, expires } } = server;
