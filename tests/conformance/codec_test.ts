@@ -81,6 +81,8 @@ const GOOD_TESTS = new Map([
   ["P-100", "[P-100] decodeRequest accepts an atLeast that fits into ttl and maxHold"],
   ["P-101", "[P-101] decodeRequest accepts startJob"],
   ["P-102", "[P-102] decodeRequest accepts finishJob"],
+  ["P-197", "[P-197] decodeRequest accepts a request for the default grace period"],
+  ["P-199", "[P-199] decodeRequest accepts a session for jobs"],
 ]);
 
 const BAD_TESTS = new Map([
@@ -130,6 +132,8 @@ const BAD_TESTS = new Map([
     "[P-101] decodeRequest rejects startJob without exactly one valid period",
   ],
   ["P-102", "[P-102] decodeRequest rejects an invalid outcome or exit code"],
+  ["P-197", "[P-197] decodeRequest rejects a resume with defaultGrace"],
+  ["P-199", "[P-199] decodeRequest rejects a resume with jobsOnly"],
 ]);
 
 deepEqual(new Set(GOOD.flatMap(({ rules }) => rules)), new Set(GOOD_TESTS.keys()));
