@@ -88,7 +88,11 @@ export async function failOverAsynchronously(context: Context): Promise<void> {
   const revision = await runLostPart(context, lagMs);
   const { failovers, recoveries } = cluster;
   promote(context, world.nowMs + random.pick([0, 0, 3_000]), revision);
-  const after = random.pick(["nothing", "others crash", "all crash", "survivor crashes", "second promotion"]);
+  // Only the proof's conditions then keep the survivor from missing what its successor has confirmed.
+  const wasReplaced = cluster.term !== undefined && cluster.term.process !== survivor;
+  const after = wasReplaced && !random.oneIn(3)
+    ? "others crash"
+    : random.pick(["nothing", "others crash", "all crash", "survivor crashes", "second promotion"]);
   world.log(`after the promotion: ${after}`);
   for (const { process } of servers) {
     if (after === "all crash" || (after === "others crash" && process !== survivor)) process.kill();
@@ -106,6 +110,9 @@ export async function failOverAsynchronously(context: Context): Promise<void> {
   }
   const isNoticed = () => cluster.failovers > failovers || cluster.recoveries > recoveries;
   await untilCounted(cluster, isNoticed, "[I-21] No daemon has noticed that the database has lost commits.");
+  const isFalseProof = wasReplaced && after === "others crash" && cluster.recoveries === recoveries &&
+    cluster.wasLastFailoverProven;
+  world.check(!isFalseProof, "[P-176] A daemon that was replaced in the lost part has found a proof.");
   // The crash must not fall into a later fault that counts on this daemon.
   if (after === "survivor crashes") survivor.kill();
 }
