@@ -309,15 +309,19 @@ async function measureScale(bed: Testbed): Promise<string> {
 }
 
 /** Compares the working copy's client and daemon with those of `commit`. */
-async function compareWith(commit: string): Promise<void> {
+async function compareWith(commit: string, isOnPostgres: boolean): Promise<void> {
   const old = await workspace.build(commit);
   await using bed = new Testbed();
-  const systems = {
-    "working copy": await startWithDaemon(bed, []),
-    "working copy, history off": await startWithDaemon(bed, ["--history-size=off"]),
-    [commit]: await startWithDaemon(bed, [], old),
-  };
-  const rows = await measure(systems, [...WORKLOADS, ...PLAIN_WORKLOADS], FINE_SLICES);
+  const onPostgres = async (build: typeof old) =>
+    start(bed, "distrilock", await bed.daemon(build, ["--postgres", (await bed.postgres()).url]), build);
+  const systems = isOnPostgres
+    ? { "working copy": await onPostgres(current), [commit]: await onPostgres(old) }
+    : {
+      "working copy": await startWithDaemon(bed, []),
+      "working copy, history off": await startWithDaemon(bed, ["--history-size=off"]),
+      [commit]: await startWithDaemon(bed, [], old),
+    };
+  const rows = await measure(systems, [...WORKLOADS, ...isOnPostgres ? [] : PLAIN_WORKLOADS], FINE_SLICES);
   console.log(`\n${comparisonTable(rows, commit)}\n`);
 }
 
@@ -364,13 +368,13 @@ const sections = positionals.length === 0
       fail(`Unknown section "${requested}". Expected one of: ${SECTIONS.map(({ name }) => name).join(", ")}.`)
   );
 if (!(roundMs > 0 && lockCount > 0)) fail("--round-ms and --locks must be positive numbers.");
-if (options.against && (options.write || positionals.length > 0)) {
-  fail("--against cannot be combined with --write or a section.");
+if (options.against && (options.write || positionals.some((name) => name !== "postgres"))) {
+  fail('--against cannot be combined with --write, or with another section than "postgres".');
 }
 
 await using workspace = new Testbed();
 const [current, applicationPath] = await Promise.all([workspace.build(), workspace.installApplication()]);
-if (options.against) await compareWith(options.against);
+if (options.against) await compareWith(options.against, positionals.length > 0);
 else {
   for (const { name, run, missing } of sections) {
     await using bed = new Testbed();
