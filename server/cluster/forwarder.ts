@@ -60,6 +60,8 @@ export interface ForwarderOptions {
   readonly active: ActiveDaemon;
   /** Whether the active daemon has published this daemon's address. It may be this one's predecessor. */
   readonly hasOwnAddress?: boolean;
+  /** The active daemon steps down during an outage of the store, which says nothing about its address. */
+  readonly isStoreDown?: () => boolean;
   /** This daemon's name and id. */
   readonly name: string;
   readonly daemon: string;
@@ -269,7 +271,7 @@ export class Forwarder {
   }
 
   #logUnreachable(error: unknown): void {
-    if (this.#closed.signal.aborted) return;
+    if (this.#closed.signal.aborted || this.#options.isStoreDown?.()) return;
     const { active: { name, host, port }, log } = this.#options;
     const reason = `${(error as Error).message}. ${this.#adviceOn(error)}`;
     const finding = `Cannot reach the active server ${name} at ${host} port ${port}: ${reason}`;

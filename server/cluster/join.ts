@@ -57,5 +57,6 @@ export async function joinThrough(
   const peers = { daemon: id, name: context.serverName, exchange: exchangeReports };
   const election = new KvElection({ ...connection, ...peers, clock, limits, log, stepDownMs, roundTripMs });
   for (const resource of [...resources, monitor]) election.resources.use(resource);
-  return await ClusterNode.start(context, { election, id, peer, tls, monitor, readDatabase });
+  const readAll = readDatabase && (async () => ({ ...await readDatabase(), rival: election.rival }));
+  return await ClusterNode.start(context, { election, id, peer, tls, monitor, readDatabase: readAll });
 }

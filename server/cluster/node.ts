@@ -500,6 +500,7 @@ export class ClusterNode {
     const forwarder = new Forwarder({
       active,
       hasOwnAddress: active.host === this.#identity.host && active.port === this.#identity.port,
+      isStoreDown: () => this.#pollFailure !== undefined,
       name,
       daemon: this.#id,
       clock,

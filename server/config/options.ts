@@ -274,7 +274,7 @@ export const OPTIONS = {
   postgresLosslessFailover: {
     form: SWITCH,
     initial: "false",
-    help: "Keep locks through a failover of PostgreSQL. Safe only if every promoted replica is synchronous",
+    help: "Keep locks through any failover of PostgreSQL. Safe only if every promoted replica is synchronous",
   },
   /** Null on other stores. With managed etcd, the daemon's own member comes first. */
   etcd: { form: URLS, help: "Store locks in the etcd cluster at these endpoints" },
@@ -327,10 +327,16 @@ export const LIMIT_OPTIONS: Readonly<Record<string, Option<number>>> = Object.fr
 );
 
 /** The sections of `serve --help`, in order. Options not listed here appear only in `--help-all`. */
-const HELP_GROUPS: Readonly<Record<string, readonly (keyof typeof OPTIONS | "config")[]>> = {
+const HELP_GROUPS: Readonly<Record<string, readonly (keyof typeof OPTIONS | "config" | "defaultGrace")[]>> = {
   "Common options": ["directory", "address", "httpAddress", "config", "logLevel", "notifyUrl"],
   "Security": ["accessKeys", "tlsCert", "tlsKey", "allowOrigin", "auditLog", "insecure"],
-  "High availability": ["postgres", "postgresPasswordFile", "postgresLosslessFailover", "peerAddress"],
+  "High availability": [
+    "postgres",
+    "postgresPasswordFile",
+    "defaultGrace",
+    "postgresLosslessFailover",
+    "peerAddress",
+  ],
   "High availability with etcd": [
     "etcd",
     "etcdManaged",

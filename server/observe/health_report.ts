@@ -34,6 +34,8 @@ export interface ServerReport extends ServerHealth, HostReport {
 export interface DatabaseState {
   readonly etcd?: EtcdState | undefined;
   readonly postgres?: PostgresState | KvFault | undefined;
+  /** The address of a second primary. */
+  readonly rival?: string | undefined;
 }
 
 export interface Observation extends DatabaseState {
@@ -45,7 +47,7 @@ export interface Observation extends DatabaseState {
 
 /** Findings are compared between checks, so their texts contain no figures that keep changing. */
 export function assessHealth(
-  { servers: reports, etcd, postgres, hostCount = 0, wallMs }: Observation,
+  { servers: reports, etcd, postgres, rival, hostCount = 0, wallMs }: Observation,
 ): Health {
   const problems = differences(reports);
   const warnings: string[] = [];
@@ -74,6 +76,7 @@ export function assessHealth(
   problems.push(...stalledConnections(reports, etcd));
   const primary = postgres instanceof KvFault ? undefined : postgres;
   if (postgres instanceof KvFault) problems.push("PostgreSQL has not responded to the health check.");
+  if (rival !== undefined) problems.push(`PostgreSQL has two primaries. The other is at ${rival}.`);
   if (primary) warnings.push(...postgresWarnings(primary).map(({ text }) => `${text}.`));
   const byName = (one: { name: string }, other: { name: string }) => one.name.localeCompare(other.name);
   return {

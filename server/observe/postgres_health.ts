@@ -44,8 +44,10 @@ export function forecastFailover(
     ? "Replication is synchronous, so consider --postgres-lossless-failover."
     : "If the active server fails too, the latest leases and job records can be lost, because replication is asynchronous.";
   const failover =
-    `A failover of up to ${failoverMax / 1_000} s keeps all locks. A longer one ends them and pauses ` +
-    `grants, so set --default-grace to over twice your failover time. ${otherwise}`;
+    `A failover of up to ${
+      failoverMax / 1_000
+    } s keeps the locks, except short TTLs and leaders. A longer one ends them and pauses ` +
+    `grants, so set --default-grace to twice your failover time plus 10 s. ${otherwise}`;
   return { failover, failoverMax };
 }
 

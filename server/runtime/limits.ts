@@ -40,7 +40,7 @@ export const LIMIT_RULES = {
     GRACE_MS_DEFAULT,
     1_000,
     LIFE_MS_MAX,
-    "Grace period of the clients that set none. On PostgreSQL, use over twice your failover time",
+    "Grace period of the clients that set none. On PostgreSQL, use twice your failover time plus 10 s",
   ],
   /**
    * Longer grace periods are clamped to this value, and 0 disables them [P-15]. A longer minimum hold fails

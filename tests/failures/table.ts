@@ -117,7 +117,8 @@ const CLIENT_ROWS: readonly Row[] = [
 const SERVER_ROWS: readonly Row[] = [
   {
     failure: "The only server crashes or restarts",
-    heldLocks: "Kept, if the server is back within 20 s.",
+    heldLocks:
+      "Kept, if the server is back within 20 s. After a crash on a replicated PostgreSQL, its start takes 15 s of that.",
     newRequests: "Wait for the server, as does `once`. A library gives up after 10 s without a session.",
     trials: [
       ...lasting([8, 20], "the server is killed", ["single"], (ms) => ({
@@ -392,7 +393,7 @@ const STORE_ROWS: readonly Row[] = [
   {
     failure: "PostgreSQL takes over 15 s to fail over, without that option",
     heldLocks: "Lost, as after a repair. Holders are warned.",
-    newRequests: "Pause for 60 s after the promotion, or for the longest grace period in use.",
+    newRequests: "Pause for 65 s after the promotion, or for the longest grace period in use.",
     trials: [{
       title: "a replica that is behind is promoted after no primary for 17 s",
       stores: ["postgres"],

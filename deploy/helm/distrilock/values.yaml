@@ -70,7 +70,7 @@ externalEtcd:
   # A Secret with etcd's ca.crt, and a client's tls.crt and tls.key.
   existingSecret: ""
 
-# The grace period of the clients that set none, such as 2m. Empty means 30s. On PostgreSQL, use over twice the time
+# The grace period of the clients that set none, such as 2m. Empty means 30s. On PostgreSQL, use 10s plus twice the time
 # that a failover of the database takes. A crashed client blocks its locks for this long.
 defaultGrace: ""
 

@@ -136,8 +136,11 @@ export interface KvCalls {
 export interface DatabaseServers {
   /** The address to which calls last went. */
   readonly address: string | undefined;
-  /** Resolves to all addresses that the options lead to now. Never rejects. */
-  addresses(): Promise<readonly string[]>;
+  /**
+   * Resolves to the addresses of the other servers that the options lead to now. It leaves out local ones,
+   * which mean another server on each host. Never rejects.
+   */
+  otherAddresses(): Promise<readonly string[]>;
   /** Whether a replica is streaming. Rejects with a KvFault. */
   hasReplica(): Promise<boolean>;
   /**

@@ -31,6 +31,7 @@ const SLOW_POLL_MS = 500;
 const RESTORED_WEIGHT_PER_MS = 5_000;
 
 const FAILOVER_IN_PROGRESS = "a failover of the database is in progress.";
+const GUARD_WAIT = "the active server has crashed, and this one takes over after half of --default-grace.";
 
 /** Options of {@link KvElection}. */
 export interface KvElectionOptions
@@ -95,6 +96,11 @@ export class KvElection implements Election {
     this.resources.defer(() => failover.close());
     this.receive = (key, report) => failover.receive((own) => constantTimeEqual(own, key), report);
     this.leave = () => failover.leave();
+  }
+
+  /** The address of another server of the database that accepts writes, and so prevents takeovers. */
+  get rival(): string | undefined {
+    return this.#failover?.rival;
   }
 
   async poll(candidate: Candidate): Promise<Term | undefined> {
@@ -177,7 +183,9 @@ export class KvElection implements Election {
     if (!isSlow) this.#timeoutMs = calls.traits.timeoutMsMin;
     const unchangedMs = Math.max(0, sentMs - this.#lastHead.sinceMs);
     const delayMs = candidate.delayFactor() * this.#takeoverDelayMs(state, activeState);
-    if (!candidate.isEligible || unchangedMs < delayMs) return false;
+    if (!candidate.isEligible || unchangedMs < delayMs || this.#failover?.mustAwaitPutBack(state)) {
+      return false;
+    }
     const waitMs = stored && this.#failover?.guardWaitMs(stored) || 0;
     if (waitMs > 0) {
       const finding =
@@ -187,6 +195,7 @@ export class KvElection implements Election {
         } s, so that a failover of the database can keep the locks.`;
       if (this.#awaitedHead !== id) this.#options.log.info("cluster.guard_wait", { finding });
       this.#awaitedHead = id;
+      candidate.onOutage(GUARD_WAIT);
     }
     return waitMs === 0;
   }

@@ -18,16 +18,18 @@ import {
 } from "./calls.ts";
 import { Guards } from "./guard.ts";
 import type { Head, Keys } from "./keys.ts";
-import { isRolledBack, type Lineage, type SuspectedLoss } from "./lineage.ts";
+import type { Lineage, SuspectedLoss } from "./lineage.ts";
+import { Lookout } from "./lookout.ts";
 import type { PeerReport } from "./peer_report.ts";
 import { type Exchange, Peers } from "./peers.ts";
-import { Rivals, twoPrimaries } from "./rivals.ts";
 import { type Confirmed, isOvertaken, Survivor } from "./survivor.ts";
 import type { Continuation, KvTerm } from "./term.ts";
 import type { ClusterState, StoredHead, TakeoverBasis } from "./terms.ts";
 
 /** How long a takeover after a loss waits for a daemon that is silent, or still serves another database. */
 const SILENT_PEER_MS = 5_000;
+/** A daemon without a copy waits longer, so that one that has a copy but no proof goes first. */
+const WITHOUT_COPY_MS = 8_000;
 /** How long it waits for a daemon that has a better copy, and is looking for the new primary. */
 const SURVIVOR_MS = 15_000;
 /** The least time that the standbys get to answer a survivor. */
@@ -37,7 +39,6 @@ const ANSWER_POLL_MS = 20;
 const FRESH_MS = 1_500;
 /** How often the active daemon looks for replicas and for other primaries. */
 const WATCH_MS = 3_000;
-const TELL_RETRY_MS = 1_000;
 /** How long a daemon that has followed this database waits for its other servers before a takeover. */
 const BRIEF_SURVEY_MS = 1_000;
 /** A standby may still know only an earlier term of this daemon. */
@@ -65,10 +66,7 @@ export class Failover {
   readonly #survivor: Survivor;
   readonly #guards: Guards;
   readonly #peers: Peers;
-  readonly #rivals: Rivals;
-  /** This daemon's last term, and the standbys that have linked to it. */
-  #term: KvTerm | undefined;
-  readonly #standbys = new Set<string>();
+  readonly #lookout: Lookout;
   /** The peer keys of this daemon's last terms. */
   #keys: readonly string[] = [];
   #triedSequence = -1;
@@ -77,6 +75,8 @@ export class Failover {
   #lastRead: { readonly state: ClusterState; readonly isLive: boolean } | undefined;
   /** When this daemon began to wait for another one to take over after a loss. */
   #deferringSinceMs: number | undefined;
+  /** The last marked term that this daemon could have replaced, and since when. */
+  #marked: { readonly term: string; readonly sinceMs: number } | undefined;
 
   constructor(options: FailoverOptions) {
     const { clock, exchange, calls, lineage, daemon, guardMs } = this.#options = options;
@@ -87,17 +87,18 @@ export class Failover {
       exchange,
       signal: this.#closing.signal,
       ownReport: () => this.#report(),
-      onResponse: ({ epoch }) => epoch && lineage.learn(epoch) && this.#term?.close(),
+      onResponse: ({ epoch }) => epoch && lineage.learn(epoch) && this.#lookout.term?.close(),
     });
-    this.#rivals = new Rivals({
-      ...options,
-      onReplaced: () => this.#term?.close(),
-      onSuperseded: (head) => this.#checkForSplit(head),
-    });
+    this.#lookout = new Lookout({ ...options, peers: this.#peers, onSplit: () => this.#survivor.distrust() });
   }
 
   close(): void {
     this.#closing.abort();
+  }
+
+  /** See `Rivals.writable`. */
+  get rival(): string | undefined {
+    return this.#lookout.rivals.writable;
   }
 
   // Polls
@@ -158,6 +159,10 @@ export class Failover {
     const sinceMs = this.#deferringSinceMs ??= clock.now();
     const waitedMs = clock.now() - sinceMs;
     const better = this.#betterPeer(stored?.head);
+    if (!better && loss.cause === "failover" && "obstacle" in this.#survivor.claim) {
+      // A daemon that is known only to the lost commits may have served. A pause follows anyway.
+      return waitedMs < (this.#survivor.confirmed ? SILENT_PEER_MS : WITHOUT_COPY_MS);
+    }
     if (!better) return waitedMs < SILENT_PEER_MS && this.#isAwaitingPeer(sinceMs);
     if (waitedMs < (better.isServing ? SILENT_PEER_MS : SURVIVOR_MS)) return true;
     if (!better.isServing) return false;
@@ -166,6 +171,17 @@ export class Failover {
       "This server forwards nothing to it, and takes over the copy. Unless you intend that, correct --postgres.";
     log.warn("store.copy", { finding });
     return false;
+  }
+
+  /** Whether another daemon has marked the head, and may still be about to put its journal back. */
+  mustAwaitPutBack(state: ClusterState): boolean {
+    const head = state.stored?.head;
+    if (!head?.loss || head.daemon === this.#options.daemon) return false;
+    const { clock } = this.#options;
+    if (this.#marked?.term !== head.term) this.#marked = { term: head.term, sinceMs: clock.now() };
+    const waitedMs = clock.now() - this.#marked.sinceMs;
+    const isSilent = this.#peers.previous !== undefined && this.#peers.response?.report !== "absent";
+    return waitedMs < (this.#betterPeer(head) ? SURVIVOR_MS : isSilent ? SILENT_PEER_MS : 0);
   }
 
   #betterPeer(head: Head | undefined): PeerReport | undefined {
@@ -193,7 +209,7 @@ export class Failover {
   /** Stops the daemons of a database that was replaced, and looks for the current one. */
   async abandon({ stored, identity }: ClusterState): Promise<void> {
     const { calls, servers } = this.#options;
-    if (stored) await this.#rivals.supersede(calls, stored.head, identity);
+    if (stored) await this.#lookout.rivals.supersede(calls, stored.head, identity);
     servers.leave();
   }
 
@@ -202,13 +218,13 @@ export class Failover {
   /** Rejects with a KvFault if a daemon could become active on another server of the database. */
   async checkRivals(): Promise<void> {
     // A new process knows no rival yet, so it gives a slow login all its time.
-    const isNew = !this.#lastRead?.isLive && !this.#term && this.#peers.reports.size === 0;
-    const rival = await this.#rivals.find(isNew ? {} : { timeoutMs: BRIEF_SURVEY_MS });
+    const isNew = !this.#lastRead?.isLive && !this.#lookout.term && this.#peers.reports.size === 0;
+    const rival = await this.#lookout.rivals.find(isNew ? {} : { timeoutMs: BRIEF_SURVEY_MS });
     if (rival === undefined) return;
     this.#survivor.forgetSighting();
     // A daemon may be serving on the other one.
     this.#options.servers.leave();
-    throw twoPrimaries(rival);
+    throw this.#lookout.rivals.faultFor(rival);
   }
 
   /** Returns what a takeover adds to its head. `key` is the peer key of its term. */
@@ -236,7 +252,7 @@ export class Failover {
 
   /** Returns how a term continues the journal. `replaced` is the head that it has replaced, if known. */
   continuationFor({ head }: StoredHead, replaced: Head | undefined): Continuation {
-    const { clock } = this.#options;
+    const { clock, guardMs } = this.#options;
     const [survivor, confirmed] = [this.#survivor, this.#survivor.confirmed];
     const isComplete = confirmed && replaced?.term === confirmed.head.term &&
       replaced.sequence >= confirmed.head.sequence;
@@ -247,20 +263,22 @@ export class Failover {
       (this.#deferringSinceMs ?? -Infinity) + SILENT_PEER_MS,
     );
     this.#deferringSinceMs = undefined;
-    this.#standbys.clear();
+    this.#lookout.onStandbys([]);
     return {
       putBack: head.loss && !isComplete ? confirmed : undefined,
       stamp: () => this.#guards.stamp(clock.wallMs()),
       onSend: (head) => survivor.onSend(head),
       onConfirmed: (head, copy) => survivor.onConfirmed(head, copy),
       listStandbys: (daemons) => {
-        for (const daemon of daemons) this.#standbys.add(daemon);
+        this.#lookout.onStandbys(daemons);
         return this.#guards.list(daemons);
       },
       start: (term) => {
-        this.#term = term;
+        this.#lookout.term = term;
         void this.#watch(term);
-        return mustTell ? this.#tellPrevious(term, head) : Promise.resolve();
+        if (mustTell) return this.#lookout.tellPrevious(term, head, head.lossPauseMs ?? 2 * guardMs);
+        void this.#lookout.followPrevious(term);
+        return Promise.resolve();
       },
       prove: (term) => this.#prove(term, confirmed, answersDueMs),
     };
@@ -286,101 +304,30 @@ export class Failover {
     return report?.hasLeft || (report?.epoch?.timeline ?? 0) >= timeline ? report : undefined;
   }
 
-  // Former primaries
-
+  /** Looks for replicas, and for other primaries. */
   async #watch(term: KvTerm): Promise<void> {
-    const { servers, clock, log } = this.#options;
+    const { servers, clock } = this.#options;
+    const stamp = () => this.#guards.stamp(clock.wallMs());
     do {
       if (await orFault(() => servers.hasReplica()) === true) {
-        const wasGuarded = this.#guards.stamp(clock.wallMs()).guard !== undefined;
+        const wasGuarded = stamp().guard !== undefined;
         this.#guards.onReplicaSeen(clock.wallMs());
         if (!wasGuarded) term.wake();
       }
-      const rival = await orFault(() => this.#rivals.find({}));
-      if (typeof rival !== "string" || term.hasEnded) continue;
-      const finding =
-        `PostgreSQL at ${rival} accepts writes too, so no other server could take over. Stop one of the two.`;
-      log.warn("store.two_primaries", { finding });
+      await this.#lookout.survey(term, { mayHaveMoved: stamp().replicaSeenAtMs !== undefined });
     } while (await term.sleep(WATCH_MS));
-  }
-
-  /**
-   * Tells the previous daemon of the new timeline, because a former primary may still confirm its term.
-   * Resolves after the first attempt, and keeps trying for as long as a recovery's pause.
-   */
-  async #tellPrevious(term: KvTerm, head: Head): Promise<void> {
-    const { clock } = this.#options;
-    const endMs = clock.now() + (head.lossPauseMs ?? 2 * this.#options.guardMs);
-    const tell = async () => {
-      const response = await this.#peers.exchange();
-      const hasStopped = typeof response === "object" && response.epoch?.timeline === head.timeline &&
-        !response.isServing;
-      if (hasStopped && response.confirmed) this.#checkForSplit(response.confirmed, head);
-      return typeof response === "object" || !this.#peers.previous || clock.now() >= endMs;
-    };
-    const retry = async (isDone: boolean) => {
-      while (!isDone && await term.sleep(TELL_RETRY_MS)) isDone = await tell();
-      if (isDone && !term.hasEnded) this.#peers.forgetPrevious();
-    };
-    void retry(await tell());
-  }
-
-  /**
-   * Starts a recovery if `last`, a former primary's head, has confirmed output that the current timeline does
-   * not allow for. `won` began this daemon's term there.
-   */
-  #checkForSplit(last: SuspectedLoss["progress"] & Pick<Head, "timeline">, won?: Head): void {
-    const { lineage, log } = this.#options;
-    if (last.timeline === lineage.epoch?.timeline) return;
-    // Without a mark, the failover was declared lossless. That needs no clocks to be checked.
-    const isSplit = won && !won.loss
-      ? isRolledBack(won, last)
-      : (last.writtenAtMs ?? 0) > lineage.epoch!.sinceMs;
-    if (!isSplit) return;
-    const finding =
-      "A server has kept granting locks on a former primary of PostgreSQL. It has been stopped, " +
-      "and a recovery begins. Stop a former primary before you promote a replica.";
-    log.error("store.split", { finding });
-    lineage.onSplit(last);
-    this.#survivor.distrust();
-    this.#term?.close();
   }
 
   // Reports
 
   /** Resolves to this daemon's response, or to undefined if `key` is not one of its own. */
   async receive(isOwnKey: (key: string) => boolean, report: PeerReport): Promise<PeerReport | undefined> {
-    const { lineage } = this.#options;
     if (!this.#keys.some(isOwnKey)) return undefined;
     this.#peers.record(report);
-    const { epoch } = report;
-    if (epoch && lineage.isNews(epoch)) {
-      if (!await this.#usesOwnDatabase(report)) void this.#verify(report);
-      else if (lineage.learn(epoch)) this.#term?.close();
-    }
+    await this.#lookout.onReport(report);
     // A new standby waits for the head to move.
-    this.#term?.wake();
+    this.#lookout.term?.wake();
     return this.#report();
-  }
-
-  /** Whether a daemon belongs to this installation. A staging server on a copy has the same peer key. */
-  async #usesOwnDatabase({ daemon, address }: PeerReport): Promise<boolean> {
-    const { servers } = this.#options;
-    if (this.#standbys.has(daemon)) return true;
-    // A pooler beside each daemon has the same address for every database.
-    return address !== undefined && address !== servers.address &&
-      (await servers.addresses()).includes(address);
-  }
-
-  /** Looks for the timeline that an unknown daemon has reported. The address in use may lead there by now. */
-  async #verify({ name, epoch }: PeerReport): Promise<void> {
-    const { lineage, log } = this.#options;
-    await orFault(() => this.#rivals.find({ includesCurrent: true }));
-    if (!this.#term?.isConfirmed || !lineage.isNews(epoch!)) return;
-    const finding =
-      `The server ${name} has taken over a promoted copy of this database, which --postgres does not ` +
-      "lead to. That is right for a staging system. After a failover, stop this server, or both grant the same locks.";
-    log.warn("store.copy", { finding });
   }
 
   /** Sends no more takeovers, and says so to the active daemon, whose proof may need that. */
@@ -394,7 +341,7 @@ export class Failover {
     const head = this.#survivor.confirmed?.head;
     // The list of standbys has no limit, and a report must fit into one message.
     const confirmed = head && { ...head, guard: undefined };
-    const isServing = this.#term?.isConfirmed ?? false;
+    const isServing = this.#lookout.term?.isConfirmed ?? false;
     return {
       daemon,
       name,

@@ -28,6 +28,11 @@ export function failoverMsWithin({ ms }: Guard): number {
   return 1_000 * Math.max(0, Math.floor((DRIFT_FACTOR * ms - PROOF_OVERHEAD_MS) / 1_000));
 }
 
+/** Returns the default grace period whose guard is sure to cover a failover, in whole seconds. */
+export function graceSecondsFor(failoverMs: number): number {
+  return Math.ceil(2 * (failoverMs + PROOF_OVERHEAD_MS) / DRIFT_FACTOR / 1_000);
+}
+
 /** The fields that a daemon sets in each of its heads. */
 export type Stamp = Pick<Head, "daemon" | "guard" | "replicaSeenAtMs">;
 

@@ -36,20 +36,38 @@ export class Rivals {
   readonly #options: RivalsOptions;
   /** The servers on which a daemon could become active. Silence does not remove one. */
   readonly #addresses = new Set<string>();
+  #lastResults: ReadonlyMap<string, boolean | "silent"> = new Map();
 
   constructor(options: RivalsOptions) {
     this.#options = options;
   }
 
+  /** A rival that has responded to the last survey. */
+  get writable(): string | undefined {
+    return [...this.#lastResults].find(([, isRival]) => isRival === true)?.[0];
+  }
+
   /** Resolves to the address of a rival, if there is one. Rejects with a KvFault. */
   async find(options: SurveyOptions): Promise<string | undefined> {
-    const results = await this.#options.servers.survey(options, (other) => this.#isRival(other));
+    const results = this.#lastResults = await this.#options.servers.survey(
+      options,
+      (other) => this.#isRival(other),
+    );
     for (const address of this.#addresses) if (!results.has(address)) this.#addresses.delete(address);
     for (const [address, isRival] of results) {
       if (isRival === true) this.#addresses.add(address);
       else if (isRival === false) this.#addresses.delete(address);
     }
     return this.#addresses.values().next().value;
+  }
+
+  /** Returns the fault that explains why `rival` prevents a takeover. */
+  faultFor(rival: string): KvFault {
+    if (this.#lastResults.get(rival) !== "silent") return twoPrimaries(rival);
+    const message =
+      `PostgreSQL at ${rival} accepted writes too, and no longer responds, so no server takes ` +
+      "over. Start its host with PostgreSQL stopped or as a replica, or remove its address from DNS";
+    return new KvFault(message, { ambiguous: false, reason: "two-primaries" });
   }
 
   async #isRival(other: Pick<KvCalls, "transact">): Promise<boolean> {
@@ -93,8 +111,8 @@ export async function checkSolePrimary({ servers }: KvCalls): Promise<void> {
   if (rival !== undefined) throw twoPrimaries(rival);
 }
 
-export function twoPrimaries(rival: string): KvFault {
-  const message =
-    `PostgreSQL at ${rival} accepts writes too, so no server takes over. Stop the former primary`;
+function twoPrimaries(rival: string): KvFault {
+  const message = `PostgreSQL at ${rival} accepts writes too, so no server takes over. ` +
+    "Stop the former primary, or the replica if it was promoted by mistake";
   return new KvFault(message, { ambiguous: false, reason: "two-primaries" });
 }

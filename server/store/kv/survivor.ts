@@ -6,7 +6,7 @@
  */
 import type { Clock } from "../../runtime/clock.ts";
 import { type DatabaseIdentity, hasIdentityChanged, isOtherCluster } from "./calls.ts";
-import { DRIFT_FACTOR } from "./guard.ts";
+import { DRIFT_FACTOR, graceSecondsFor } from "./guard.ts";
 import type { JournalCopy } from "./journal_copy.ts";
 import type { Guard, Head } from "./keys.ts";
 import type { ConfirmedHead } from "./peer_report.ts";
@@ -77,7 +77,7 @@ export class Survivor {
 
   /** Returns the claim for a term in the database that was last read. */
   get claim(): Claim {
-    if (!this.#confirmed) return { obstacle: "this server was not the last active one" };
+    if (!this.#confirmed) return { obstacle: "the last active server has stopped or restarted since" };
     return this.#sighting?.claim ?? { obstacle: "the database has lost commits without a promotion" };
   }
 
@@ -105,7 +105,11 @@ export class Survivor {
       return { standbys: [...new Set(guards.flatMap(({ standbys }) => standbys))] };
     }
     const seconds = Math.ceil(elapsedMs / 1_000);
-    return { obstacle: `it took ${seconds} s, which requires a --default-grace of over ${2 * seconds} s` };
+    return {
+      obstacle: `it took ${seconds} s, which requires a --default-grace of ${
+        graceSecondsFor(1_000 * seconds)
+      } s`,
+    };
   }
 }
 

@@ -19,7 +19,7 @@ import {
 import { decodeValue, type Head } from "../kv/keys.ts";
 import { sqlStateOf } from "./connection.ts";
 import { type Link, Primary, type PrimaryOptions, UNAVAILABLE_FUNCTION } from "./primary.ts";
-import { addressText, hostText } from "./socket.ts";
+import { hostText } from "./socket.ts";
 import * as sql from "./statements.ts";
 import { type Installation, Table } from "./table.ts";
 import { POSTGRES, POSTGRES_KEYS } from "./traits.ts";
@@ -66,7 +66,7 @@ export class PostgresCalls implements KvCalls, Disposable {
       get address() {
         return primary.address;
       },
-      addresses: async () => (await primary.servers()).map(addressText),
+      otherAddresses: () => primary.otherAddresses(),
       hasReplica: () => this.#call(options.callMs, hasReplica),
       survey: (surveyOptions, visit) =>
         primary.survey(surveyOptions, (link) => visit(visitorOf(link, table, options.callMs))),

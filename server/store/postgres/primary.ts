@@ -9,7 +9,7 @@ import { within } from "../../runtime/within.ts";
 import { type FaultReason, KvFault, type SurveyOptions } from "../kv/calls.ts";
 import { Connection, type ConnectionOptions, sqlStateOf } from "./connection.ts";
 import { Denials } from "./denials.ts";
-import { addressText, hostText, type PostgresHost, serversOf } from "./socket.ts";
+import { addressText, hostText, isLocal, type PostgresHost, serversOf } from "./socket.ts";
 import { PROBE_TIMELINE, type ServerRow } from "./statements.ts";
 
 const VERSION_MIN = 14;
@@ -46,6 +46,8 @@ export class Primary {
   readonly #denials = new Denials();
   /** The server of the last link. */
   #last: Link | undefined;
+  /** The addresses that have last led to the same server as the link, such as those of two poolers. */
+  readonly #aliases = new Set<string>();
   /** The start time of a server that the next link should not go to. */
   #avoided: string | undefined;
 
@@ -90,11 +92,27 @@ export class Primary {
       if (!fallback) resolve(chosen = link);
     };
     const fail = (error: unknown) => void errors.push(error);
-    const tryServer = (server: PostgresHost) =>
-      this.#open(server, (connection) => this.#logInToPrimary(connection)).then(offer, fail);
-    const attempts = this.#options.hosts.map((host) =>
-      this.#resolve(host).then((servers) => Promise.all(servers.map(tryServer)), fail)
+    const tryOnce = (server: PostgresHost) =>
+      this.#open(server, (connection) => this.#logInToPrimary(connection)).then(
+        offer,
+        (error: Error) => error,
+      );
+    const firstRound = this.#options.hosts.map(async (host) =>
+      (await this.#resolve(host).catch(fail) ?? []).map((server) => ({ server, result: tryOnce(server) }))
     );
+    const allTried = Promise.all(
+      firstRound.map(async (tries) => await Promise.all((await tries).map(({ result }) => result))),
+    );
+    // A replica may be promoted while the login to a dead primary waits for its timeout.
+    const keepTrying = async ({ server, result }: Awaited<typeof firstRound[number]>[number]) => {
+      let error = await result;
+      while (error instanceof KvFault && isRefusal(error)) {
+        if (await within(allTried, CONNECT_INTERVAL_MS) || chosen) break;
+        error = await tryOnce(server);
+      }
+      if (error) fail(error);
+    };
+    const attempts = firstRound.map(async (tries) => await Promise.all((await tries).map(keepTrying)));
     void Promise.all(attempts).then(() => fallback ? resolve(fallback) : chosen || reject(combine(errors)));
     return promise;
   }
@@ -138,9 +156,10 @@ export class Primary {
   async #logInToPrimary(connection: Connection): Promise<Link> {
     const server = await connection.open(this.#options);
     if (server.is_read_only) {
-      const message =
-        "the server is read-only, like a replica. Use the primary, or list all servers in the URL";
-      throw connection.fault(message, "read-only");
+      const advice = this.#options.hosts.length > 1
+        ? ""
+        : ". Use the primary, or list all servers in the URL";
+      throw connection.fault(`the server is read-only, like a replica${advice}`, "read-only");
     }
     if (server.version_number < VERSION_MIN * 10_000) {
       throw connection.fault(`distrilock requires version ${VERSION_MIN} or later`, "unsupported");
@@ -171,8 +190,14 @@ export class Primary {
     return this.#last && addressText(this.#last.connection.server);
   }
 
+  /** See `DatabaseServers.otherAddresses`. */
+  async otherAddresses(): Promise<string[]> {
+    const addresses = (await this.#servers()).filter((server) => !isLocal(server)).map(addressText);
+    return addresses.filter((address) => address !== this.address && !this.#aliases.has(address));
+  }
+
   /** Resolves to the servers of all hosts that can be resolved. */
-  async servers(timeoutMs?: number): Promise<PostgresHost[]> {
+  async #servers(timeoutMs?: number): Promise<PostgresHost[]> {
     return (await Promise.all(
       this.#options.hosts.map((host) => this.#resolve(host, timeoutMs).catch(() => [])),
     )).flat();
@@ -191,7 +216,9 @@ export class Primary {
       if (!link) return;
       this.#opening.add(link.connection);
       try {
-        if (link.server.started !== own.server.started) results.set(addressText(server), await visit(link));
+        if (link.server.started === own.server.started) return void this.#aliases.add(addressText(server));
+        this.#aliases.delete(addressText(server));
+        results.set(addressText(server), await visit(link));
       } finally {
         this.#opening.delete(link.connection);
         link.connection.close();
@@ -199,7 +226,7 @@ export class Primary {
     };
     const isOther = (server: PostgresHost) => addressText(server) !== addressText(own.connection.server);
     await Promise.all(
-      (await this.servers(timeoutMs)).filter((server) => includesCurrent || isOther(server)).map(examine),
+      (await this.#servers(timeoutMs)).filter((server) => includesCurrent || isOther(server)).map(examine),
     );
     return results;
   }

@@ -37,6 +37,11 @@ export function addressText({ host, port, address = host }: PostgresHost): strin
   return hostText({ host: address, port });
 }
 
+/** Whether a resolved server is on loopback, or on a Unix socket. */
+export function isLocal({ host, address = host }: PostgresHost): boolean {
+  return /^(\/|127\.|::1$)/.test(address);
+}
+
 export interface SocketOptions {
   /** Only "verify-full" authenticates the server. A Unix socket never uses TLS. */
   readonly sslMode: "disable" | "prefer" | "require" | "verify-full";

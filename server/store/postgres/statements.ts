@@ -239,7 +239,8 @@ select pg_is_in_recovery() or current_setting('transaction_read_only')::boolean 
 export const PROBE_TIMELINE = "select pg_walfile_name(pg_current_wal_lsn())";
 
 /** An ordinary role sees a row for each replica, although without its details. */
-export const LIST_REPLICAS = "select from pg_stat_replication";
+export const LIST_REPLICAS =
+  "select from pg_stat_replication where application_name not in ('pg_basebackup', 'pg_receivewal')";
 
 export interface BlockerRow {
   readonly pid: number;

@@ -19,19 +19,20 @@ export class Relay implements Disposable {
   /** The last 64 KB that clients have sent. */
   sent = "";
 
-  private constructor(server: Server) {
+  /** `targetPort` applies to new connections. */
+  private constructor(server: Server, public targetPort: number) {
     this.#server = server;
   }
 
   /** Starts a proxy to `targetPort`. Listens on a free port by default. */
   static open(targetPort: number, port = 0): Promise<Relay> {
     const server = createServer();
-    const relay = new Relay(server);
+    const relay = new Relay(server, targetPort);
     server.on(
       "connection",
       (near) => {
         if (relay.#muted-- > 0) relay.#sockets.add(near.on("error", () => {}));
-        else relay.#join(near, connect({ host: "127.0.0.1", port: targetPort, noDelay: true }));
+        else relay.#join(near, connect({ host: "127.0.0.1", port: relay.targetPort, noDelay: true }));
       },
     );
     return new Promise((resolve, reject) => {

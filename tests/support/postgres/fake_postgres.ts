@@ -30,7 +30,7 @@ export class FakePostgres extends FakeEtcd {
   override calls(client?: string): KvCalls {
     const servers = {
       address: "postgres:5432",
-      addresses: () => Promise.resolve(["postgres:5432"]),
+      otherAddresses: () => Promise.resolve([]),
       hasReplica: () => Promise.resolve(this.hasReplica),
       survey: () => Promise.resolve(new Map()),
       leave() {},

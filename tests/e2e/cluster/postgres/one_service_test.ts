@@ -2,6 +2,7 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { connect } from "../../../../client/mod.ts";
 import { endPause } from "../../../support/daemon/backup.ts";
+import { runCommand } from "../../../support/daemon/command.ts";
 import {
   type DaemonProcess,
   startDaemonProcess,
@@ -153,6 +154,86 @@ Deno.test(
   },
 );
 
+Deno.test("a standby that has taken over on the former primary stops", { ignore }, async () => {
+  await using pair = await PostgresPair.create({ isSynchronous: false });
+  using toOld = await Relay.open(pair.primary.port);
+  await using first = await startOnPostgres(urlOf([{ host: "127.0.0.1", port: toOld.port }, pair.other]));
+  await using second = await startOnPostgres(pair.primary.url);
+  await untilGuarded(pair.primary, 1);
+  await pair.stopReplication();
+  toOld.partition();
+  await untilLogged([second], /"cluster.active"/);
+  await pair.promote();
+  await untilLogged([second], /has seen being replaced/);
+  await checkOneService([first, second], pair.primary);
+});
+
+Deno.test("a server whose connection outlasts the move of its address follows it", { ignore }, async () => {
+  await using pair = await PostgresPair.create({ isSynchronous: false });
+  using address = await Relay.open(pair.primary.port);
+  const url = urlOf([{ host: "127.0.0.1", port: address.port }]);
+  await using first = await startOnPostgres(url);
+  await using second = await startOnPostgres(url);
+  await untilGuarded(pair.primary, 1);
+  await pair.promote();
+  address.targetPort = pair.primary.port;
+  first.kill("SIGTERM");
+  await first.status;
+  await first.restart();
+  await eventually(
+    "the former head is marked",
+    async () => (await headIn(pair.other)).isSuperseded,
+    FAILOVER_MS,
+    100,
+  );
+  await checkOneService([first, second], pair.primary);
+});
+
+Deno.test(
+  "a staging server at a local address that production has too does not stop it",
+  { ignore },
+  async () => {
+    await using pair = await PostgresPair.create({ isSynchronous: false });
+    const [original, clone] = pair.servers;
+    // Production cannot log in there, as if that were a pooler on its own host.
+    const shared = { host: "127.0.0.1", port: freePorts(1)[0]! };
+    await using production = await startOnPostgres(urlOf([original, shared]));
+    await untilGuarded(original);
+    await clone.promote();
+    const rules = `${clone.data}/pg_hba.conf`;
+    await clone.query("create role staging login superuser password 'test-password'");
+    Deno.writeTextFileSync(rules, `host all distrilock all reject\n${Deno.readTextFileSync(rules)}`);
+    await clone.configure({});
+    using _pooler = await Relay.open(clone.port, shared.port);
+    await using staging = await startOnPostgres(urlOf([shared]).replace("//distrilock", "//staging"));
+    await untilLogged([staging], /"store.recovery"/);
+    await untilLogged([production], /"store.copy"/);
+    equal(await tryToTake(production, "a"), 201);
+  },
+);
+
+Deno.test(
+  "a former primary that falls silent still prevents a takeover, and says so",
+  { ignore },
+  async () => {
+    await using pair = await PostgresPair.create({ isSynchronous: false });
+    using toOld = await Relay.open(pair.primary.port);
+    await using daemon = await startOnPostgres(urlOf([{ host: "127.0.0.1", port: toOld.port }, pair.other]));
+    await untilGuarded(pair.primary);
+    await pair.stopReplication();
+    await new RestPeer(daemon).acquire({ name: "lease", ttl: 600_000 });
+    await pair.promote();
+    toOld.delayConnections(150);
+    toOld.cut();
+    await untilLogged([daemon], new RegExp(`${toOld.port} accepts writes too, so no server`));
+    toOld.partition();
+    await untilLogged([daemon], /no longer responds, so no server takes over/);
+    toOld[Symbol.dispose]();
+    await untilLogged([daemon], /"store.failover"/);
+    equal(await tryToTake(daemon, "lease"), 423);
+  },
+);
+
 for (const isPromoted of [false, true]) {
   const copy = isPromoted ? "promoted replica" : "snapshot";
   Deno.test(`a staging server on a ${copy} neither joins production nor stops it`, { ignore }, async () => {
@@ -189,6 +270,8 @@ Deno.test("service resumes after a replica was promoted by mistake, and stopped"
   await new RestPeer(first).acquire({ name: "lease", ttl: 600_000 });
   await pair.other.promote();
   await untilLogged([first], /"store.two_primaries"/);
+  const { code, output } = await runCommand(first.url, ["status", "--check"]);
+  deepEqual([code, /PostgreSQL has two primaries/.test(output)], [1, true]);
   // Both servers look for the primary again, and may find the wrong one first.
   await pair.primary.query(
     "select pg_terminate_backend(pid) from pg_stat_activity where usename = 'distrilock'",

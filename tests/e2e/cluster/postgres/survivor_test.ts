@@ -10,6 +10,7 @@ import {
   FAILOVER_MS,
   headIn,
   LOSSLESS,
+  openCalls,
   recoveriesOf,
   startOnPostgres,
   tryToTake,
@@ -18,8 +19,9 @@ import {
   untilLogged,
   untilLost,
 } from "../../../support/postgres/daemons.ts";
+import { Relay } from "../../../support/faults/relay.ts";
 import { PostgresPair } from "../../../support/postgres/pair.ts";
-import { NO_POSTGRES, PostgresServer, ROLE } from "../../../support/postgres/server.ts";
+import { NO_POSTGRES, PostgresServer, ROLE, urlOf } from "../../../support/postgres/server.ts";
 
 const ignore = NO_POSTGRES !== undefined;
 const DAILY = { every: "24h" };
@@ -60,6 +62,20 @@ Deno.test(
   },
 );
 
+Deno.test("a replica is asked again while the login to a dead primary hangs", { ignore }, async () => {
+  await using pair = await PostgresPair.create({ isSynchronous: false });
+  using dead = await Relay.open(pair.primary.port);
+  dead.partition();
+  using calls = openCalls(
+    `${urlOf([{ host: "127.0.0.1", port: dead.port }, pair.other])}?connect_timeout=20`,
+  );
+  const connected = calls.connect();
+  await pause(500);
+  await pair.promote();
+  await connected;
+  equal((await calls.readState()).timeline, 2);
+});
+
 Deno.test("a switchover of 12 s loses no lock", { ignore }, async () => {
   await using service = await startService();
   const { pair, active, daemons } = service;
@@ -90,7 +106,7 @@ for (const hasProof of [true, false]) {
     const { finding } = await untilLogged(daemons, /"store.failover"/);
     if (hasProof) equal(finding, undefined);
     else {
-      match(`${finding}`, /requires a --default-grace of over \d+ s/);
+      match(`${finding}`, /requires a --default-grace of \d+ s/);
       await untilLogged(daemons, /"store.recovery"/);
       await endPause(active.url);
     }
@@ -170,6 +186,60 @@ Deno.test("a standby that has taken over in the lost commits says so as it leave
   equal(await tryToTake(active, "a"), 503);
 });
 
+/** Returns a URL that leads to the replica only through a relay. */
+async function relayToReplica({ primary, other }: PostgresPair) {
+  const relay = await Relay.open(other.port);
+  return Object.assign(relay, { url: urlOf([primary, { host: "127.0.0.1", port: relay.port }]) });
+}
+
+Deno.test(
+  "a standby leaves the survivor time if the response to its takeover is lost",
+  { ignore },
+  async () => {
+    await using pair = await PostgresPair.create({ isSynchronous: false });
+    using relay = await relayToReplica(pair);
+    await using active = await startOnPostgres(relay.url);
+    await using standby = await startOnPostgres(pair.url);
+    await untilGuarded(pair.primary, 1);
+    await pair.stopReplication();
+    await new RestPeer(standby).acquire({ name: "lease", ttl: 600_000 });
+    relay.dropResponsesAfter('"failover"');
+    await pair.primary.crash();
+    await pair.promote();
+    await eventually("the takeover is sent", () => relay.sent.includes('"failover"'), FAILOVER_MS);
+    relay.dropResponsesAfter("");
+    equal((await untilLogged([active, standby], /"store.failover"/)).putBack, true);
+    await untilGranting(standby);
+    equal(await tryToTake(standby, "lease"), 423);
+  },
+);
+
+for (const signal of ["SIGKILL", "SIGSTOP"] as const) {
+  Deno.test(
+    `a server that was replaced after ${signal} lets a slower survivor go first`,
+    { ignore },
+    async () => {
+      await using pair = await PostgresPair.create({ isSynchronous: false });
+      using relay = await relayToReplica(pair);
+      await using former = await startOnPostgres(pair.url, "--default-grace=10s");
+      await untilGuarded(pair.primary);
+      await pair.stopReplication();
+      former.kill(signal);
+      await using survivor = await startOnPostgres(relay.url, "--default-grace=10s");
+      await untilGranting(survivor);
+      await new RestPeer(survivor).acquire({ name: "lease", ttl: 600_000 });
+      relay.delayConnections(1_500);
+      await pair.primary.crash();
+      if (signal === "SIGKILL") await former.restart();
+      await pair.promote();
+      former.kill("SIGCONT");
+      equal((await untilLogged([former, survivor], /"store.failover"/)).putBack, true);
+      await untilLogged([survivor], /"store.failover"/);
+      equal(await tryToTake(survivor, "lease"), 423);
+    },
+  );
+}
+
 Deno.test("only a new process waits for the guard, and holders outlast that", { ignore }, async () => {
   await using service = await startService("--default-grace=10s");
   const { pair, active, standby, daemons } = service;
@@ -183,6 +253,14 @@ Deno.test("only a new process waits for the guard, and holders outlast that", { 
   await standby.status;
   const crashed = await headIn(pair.primary);
   await active.restart();
+  const readiness = async () =>
+    await (await fetch(`http://127.0.0.1:${active.httpPort}/readyz?verbose`)).text();
+  await eventually(
+    "the wait is named",
+    async () => /after half of --default-grace/.test(await readiness()),
+    FAILOVER_MS,
+    100,
+  );
   await untilGranting(active);
   match(`${(await untilLogged([active], /"cluster.guard_wait"/)).finding}`, /after 5 s/);
   ok(Date.now() - crashed.writtenAtMs! >= 5_000, "the guard has passed");
@@ -206,9 +284,9 @@ Deno.test("status and doctor say what the next failover will cost", { ignore }, 
   };
   await expect(/ends all locks and pauses grants, because the active server has seen no replica/);
   await pair.rejoin();
-  await expect(/up to 13 s keeps all locks.*--default-grace.*because replication is asynchronous/);
+  await expect(/up to 13 s keeps the locks.*--default-grace.*because replication is asynchronous/);
   await restart("--default-grace=70s");
-  await expect(/up to 32 s keeps all locks/);
+  await expect(/up to 32 s keeps the locks/);
   await restart("--default-grace=2s");
   await expect(/ends all locks and pauses grants, because --default-grace is too short/);
   await restart(LOSSLESS);

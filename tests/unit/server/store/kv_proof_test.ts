@@ -54,9 +54,9 @@ Deno.test("[P-176] there is no proof if another daemon could have taken over", (
     [{ unknown: { guard: undefined } }, /free to take over/],
     [{ unknown: { isReleased: true } }, /free to take over/],
     [{ unknown: { guard: { ...GUARD, ms: 2_000 } } }, /it took 2 s/],
-    [{ monotonicMs: 14_800 }, /it took 15 s, which requires a --default-grace of over 30 s/],
+    [{ monotonicMs: 14_800 }, /it took 15 s, which requires a --default-grace of 34 s/],
     [{ wallMs: 14_800 }, /it took 15 s/],
-    [{ found: { daemon: "other", sequence: 6 } }, /not the last active one/],
+    [{ found: { daemon: "other", sequence: 6 } }, /stopped or restarted/],
   ];
   for (const [failover, expected] of cases) {
     const claim = claimAfter(failover);
