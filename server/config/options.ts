@@ -355,11 +355,11 @@ const HELP_GROUPS: Readonly<Record<string, readonly (keyof typeof OPTIONS | "con
 
 /** Returns the daemon's command-line options, grouped and ordered for help output. */
 export function configOptions(): readonly OptionSpec[] {
-  const options = { ...OPTIONS, ...LIMIT_OPTIONS, config: CONFIG };
+  const options: Record<string, Option<unknown>> = { ...OPTIONS, ...LIMIT_OPTIONS, config: CONFIG };
   const listed = new Set<string>(Object.values(HELP_GROUPS).flat());
   return [
     ...Object.entries(HELP_GROUPS).flatMap(([group, keys]) =>
-      keys.map((key) => ({ ...optionSpec(key, options[key]), group }))
+      keys.map((key) => ({ ...optionSpec(key, options[key]!), group }))
     ),
     ...Object.entries(options).filter(([key]) => !listed.has(key)).map(([key, option]): OptionSpec => ({
       ...optionSpec(key, option),

@@ -53,7 +53,10 @@ async function checkOneService(daemons: readonly DaemonProcess[], current: Postg
     lastToken = tokens[0] ?? lastToken;
     if (timeline < 2 || loss) return false;
     if (tokens.length > 0) return ++grantsSince >= 5;
-    for (const { url } of daemons.filter((daemon) => recoveriesOf(daemon).length > 0)) await endPause(url);
+    for (const { url } of daemons.filter((daemon) => recoveriesOf(daemon).length > 0)) {
+      await using client = await connect(url);
+      await client.administrator.resumeGrants();
+    }
     return false;
   };
   await eventually("the new timeline serves", round, FAILOVER_MS, 200);
