@@ -91,6 +91,8 @@ async function recordLocks(wire: Recording) {
     wire.call(name, "hello", { version: 1, client: { name, host: "app1" }, grace: DAY_MS });
   const { session, secret } = await hello("app");
   await hello("rival");
+  await wire.call("cron", "hello", { version: 1, grace: DAY_MS, defaultGrace: true, jobsOnly: true });
+  await wire.call("cron", "acquire", { name: "cron", kind: "job" });
   await recordPassingLocks(wire);
   await recordJobs(wire);
   const minimum = await wire.call("app", "acquire", { name: "minimum", atLeast: DAY_MS });
