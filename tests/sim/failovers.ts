@@ -118,17 +118,17 @@ export async function failOverAsynchronously(context: Context): Promise<void> {
 }
 
 /** Lets time pass, in which the active daemon may be replaced. Resolves to the replica's revision. */
-async function runLostPart({ cluster, random }: Context, lagMs: number): Promise<number> {
+async function runLostPart({ cluster, application, random }: Context, lagMs: number): Promise<number> {
   const { world, database, servers } = cluster;
   const active = cluster.active!;
+  // Only right clocks keep the tokens rising if an earlier recovery, or a new process's takeover, is lost.
+  const areClocksRight = !application.checker.areClocksWrong &&
+    servers.every(({ host }) => host.wallOffsetMs === 0);
+  const isFirst = (database.state as FakePostgres).timeline === 1;
   const event = random.pick([
-    "nothing",
-    "freeze",
-    "freeze",
-    "new standbys",
-    "new standbys",
-    "repair",
-    "upgrade",
+    ...["nothing", "freeze", "freeze", "repair"],
+    ...areClocksRight || isFirst ? ["new standbys", "new standbys"] : [],
+    ...areClocksRight ? ["upgrade"] : [],
   ]);
   world.log(`in the lost part: ${event}`);
   if (event === "new standbys") {

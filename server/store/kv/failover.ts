@@ -228,7 +228,10 @@ export class Failover {
   }
 
   /** Returns what a takeover adds to its head. `key` is the peer key of its term. */
-  basisFor({ stored, identity }: ClusterState, key: string): Pick<TakeoverBasis, "fields" | "beforeSend"> {
+  basisFor(
+    { stored, identity }: ClusterState,
+    key: string,
+  ): Pick<TakeoverBasis, "fields" | "beforeSend" | "isFirstContact"> {
     const { clock, lineage } = this.#options;
     const own = this.#survivor.confirmed?.head;
     // A promotion shows that there was a replica, and there will soon be one again.
@@ -238,6 +241,7 @@ export class Failover {
     // The other standbys can then replace this daemon before they have linked to it.
     this.#guards.list((own ?? stored?.head)?.guard?.standbys ?? []);
     const time = own && { atMs: Math.max(own.atMs, stored?.head.atMs ?? 0) };
+    const isFirstContact = !this.#lastRead?.isLive && !this.#lookout.term;
     const beforeSend = (head: Head) => {
       // This daemon may have reported either since its read, and a survivor relies on that.
       if (this.#hasLeft || lineage.wasReplaced(identity)) {
@@ -247,7 +251,7 @@ export class Failover {
       this.#keys = [...new Set([key, ...this.#keys])].slice(0, KEYS_MAX);
       this.#survivor.onSend(head);
     };
-    return { fields: { ...this.#guards.stamp(clock.wallMs()), ...time }, beforeSend };
+    return { fields: { ...this.#guards.stamp(clock.wallMs()), ...time }, beforeSend, isFirstContact };
   }
 
   /** Returns how a term continues the journal. `replaced` is the head that it has replaced, if known. */

@@ -99,7 +99,7 @@ export class Survivor {
     }
     const guardMs = guards.reduce((shortestMs, { ms }) => Math.min(shortestMs, ms), Infinity);
     const { ms, wallMs } = this.#confirmedAt;
-    // The monotonic clock stands still while a virtual machine is suspended.
+    // The monotonic clock stops while a virtual machine is suspended.
     const elapsedMs = Math.max(this.#clock.now() - ms, this.#clock.wallMs() - wallMs);
     if (elapsedMs < DRIFT_FACTOR * guardMs) {
       return { standbys: [...new Set(guards.flatMap(({ standbys }) => standbys))] };

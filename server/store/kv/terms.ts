@@ -73,6 +73,8 @@ export interface TakeoverBasis {
   readonly loss?: { readonly cause: RecoveryCause; readonly sequence: number } | undefined;
   /** The default grace period of this daemon's clients, which the pause after a loss must cover. */
   readonly defaultGraceMs?: number;
+  /** Whether this daemon has neither served nor seen another one write to the database. */
+  readonly isFirstContact?: boolean;
   /** Replaces fields of the new head. */
   readonly fields?: Partial<Head>;
   /** Called just before the new head is sent. Throws to prevent that. */
@@ -245,7 +247,7 @@ function firstHead(basis: TakeoverBasis, term: string, wallMs: number): Head {
   const isNewEpoch = identity.timeline !== undefined && (loss || identity.timeline !== last?.timeline);
   // Another replica may have been promoted too, and its recovery has put the tokens ahead of the clock. It
   // can have the same timeline as this one, so nothing else shows that.
-  const mayHaveTwin = last !== undefined && (identity.timeline ?? 1) > 1;
+  const mayHaveTwin = basis.isFirstContact && last !== undefined && (identity.timeline ?? 1) > 1;
   const twinFloor = mayHaveTwin
     ? floorAfterLoss(token, Math.min(last.writtenAtMs ?? wallMs, wallMs), wallMs)
     : 0;

@@ -88,7 +88,7 @@ Deno.test("a schema's name stays a name", { ignore }, async () => {
   deepEqual(await schemasWithTable(server), [name]);
 });
 
-Deno.test("a role that finds another role's table is told how to get its own", { ignore }, async () => {
+Deno.test("a role that finds another role's table learns how to get its own", { ignore }, async () => {
   await using server = await PostgresServer.create();
   await using production = await startOnPostgres(server.url);
   equal(await tryToTake(production, "a"), 201);
