@@ -24,6 +24,7 @@ Deno.test("DEFAULT_LIMITS match the documentation", () => {
     refusalPauseMs: 500,
     textSilenceMs: 300_000,
     heartbeatMs: 15_000,
+    defaultGraceMs: 30_000,
     graceMsMax: 86_400_000,
     detachedSessionsMax: 10_000,
     lossesPerSessionMax: 100,
