@@ -280,7 +280,7 @@ export class Failover {
       start: (term) => {
         this.#lookout.term = term;
         void this.#watch(term);
-        if (mustTell) return this.#lookout.tellPrevious(term, head, head.lossPauseMs ?? 2 * guardMs);
+        if (mustTell) return this.#lookout.tellPrevious(term, head.lossPauseMs ?? 2 * guardMs);
         void this.#lookout.followPrevious(term);
         return Promise.resolve();
       },
@@ -294,7 +294,7 @@ export class Failover {
     const { claim } = this.#survivor;
     if ("obstacle" in claim) return claim.obstacle;
     for (;;) {
-      const answers = claim.standbys.map((standby) => this.#answerOf(standby, term.timeline));
+      const answers = claim.standbys.map((standby) => this.#answerOf(standby, term.firstHead.timeline!));
       const rival = answers.find((answer) => answer && answer.triedSequence >= confirmed!.head.sequence);
       if (rival) return `the standby ${rival.name} has tried to take over meanwhile`;
       if (!answers.includes(undefined)) return undefined;

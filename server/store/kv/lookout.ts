@@ -80,12 +80,12 @@ export class Lookout {
    * Tells the previous daemon of the new timeline, because a former primary may still confirm its term.
    * Resolves after the first attempt, and keeps trying for `pauseMs`.
    */
-  async tellPrevious(term: KvTerm, head: Head, pauseMs: number): Promise<void> {
+  async tellPrevious(term: KvTerm, pauseMs: number): Promise<void> {
     const { clock, peers } = this.#options;
     const endMs = clock.now() + pauseMs;
     const tell = async () => {
       const response = await peers.exchange();
-      if (typeof response === "object") this.#checkReport(response, head);
+      if (typeof response === "object") this.#checkReport(response, term.firstHead);
       return typeof response === "object" || !peers.previous || clock.now() >= endMs;
     };
     const retry = async (isDone: boolean) => {
@@ -100,7 +100,7 @@ export class Lookout {
     const { lineage, servers } = this.#options;
     const { daemon, epoch, address } = report;
     const isStandby = this.#standbys.has(daemon);
-    if (isStandby && this.term?.isConfirmed) this.#checkReport(report);
+    if (isStandby && this.term?.isConfirmed) this.#checkReport(report, this.term.firstHead);
     if (!epoch || !lineage.isNews(epoch)) return;
     const isOwn = isStandby || (address !== undefined && (await servers.otherAddresses()).includes(address));
     if (!isOwn) void this.#verify(report);
@@ -119,7 +119,7 @@ export class Lookout {
   }
 
   /** Checks what a daemon has last confirmed, once it has stopped because of this timeline. */
-  #checkReport({ epoch, isServing, confirmed }: PeerReport, won?: Head): void {
+  #checkReport({ epoch, isServing, confirmed }: PeerReport, won: Head): void {
     const hasStopped = !isServing && epoch?.timeline === this.#options.lineage.epoch?.timeline;
     if (hasStopped && confirmed) this.#checkForSplit(confirmed, won);
   }

@@ -65,9 +65,9 @@ export class KvTerm extends KvJournal implements Term {
     this.#started = continuation?.start(this);
   }
 
-  /** 0 on etcd. */
-  get timeline(): number {
-    return this.#options.won.head.timeline ?? 0;
+  /** The head of the takeover. */
+  get firstHead(): Head {
+    return this.#options.won.head;
   }
 
   /** Resolves to true after `ms`, or to false as soon as the term has ended. */
