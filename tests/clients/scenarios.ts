@@ -367,6 +367,12 @@ scenario(
     server.kill("SIGKILL");
     await server.status;
     await stage.server(server);
+    // A cycle through a detached session fails no request.
+    await eventually(
+      "all sessions have resumed",
+      async () => (await rival.administrator.status()).counts.detached === 0,
+      30_000,
+    );
     other.proceed(second);
     await second.fails("deadlock");
     await first.succeeds();

@@ -11,7 +11,7 @@ import { POSTGRES, POSTGRES_KEYS } from "../../server/store/postgres/traits.ts";
 import { FakeEtcd } from "../support/etcd/fake_etcd.ts";
 import { FakePostgres } from "../support/postgres/fake_postgres.ts";
 import { startFormatOne } from "./format_one.ts";
-import { Channel, Host, Process, type World } from "./world.ts";
+import { Channel, EPOCH_MS, Host, Process, type World } from "./world.ts";
 
 export class Database {
   readonly state: FakeEtcd;
@@ -43,7 +43,7 @@ export class Database {
     this.#pollFormatOne = startFormatOne(
       this.state as FakePostgres,
       this.keys,
-      (text) => this.world.log(text),
+      { log: (text) => this.world.log(text), wallMs: () => Math.floor(EPOCH_MS + this.world.nowMs) },
     );
     this.formatOneRevision = this.state.revision;
   }

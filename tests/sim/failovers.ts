@@ -82,14 +82,14 @@ export async function failOverAsynchronously(context: Context): Promise<void> {
   if (!isQuiet(context)) return;
   database.flakyUntilMs = 0;
   allowLoss(context);
-  const survivor = cluster.active!.process;
+  const [survivor, { term }] = [cluster.active!.process, cluster];
   const lagMs = random.pick([0, 50, 1_500, 2_500, 4_000, cluster.guardMs + 3_000]);
   checker.faultsUntilMs = Math.max(checker.faultsUntilMs, world.nowMs + lagMs + 3_000);
   const revision = await runLostPart(context, lagMs);
   const { failovers, recoveries } = cluster;
   promote(context, world.nowMs + random.pick([0, 0, 3_000]), revision);
   // Only the proof's conditions then keep the survivor from missing what its successor has confirmed.
-  const wasReplaced = cluster.term !== undefined && cluster.term.process !== survivor;
+  const wasReplaced = cluster.term !== term && cluster.term!.process !== survivor;
   const after = wasReplaced && !random.oneIn(3)
     ? "others crash"
     : random.pick(["nothing", "others crash", "all crash", "survivor crashes", "second promotion"]);

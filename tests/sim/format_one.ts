@@ -6,10 +6,15 @@
  */
 import { put } from "../../server/store/kv/calls.ts";
 import { decodeValue, encodeValue, type Head, type Keys } from "../../server/store/kv/keys.ts";
+import { floorAfterLoss } from "../../server/store/token_floor.ts";
 import type { FakePostgres } from "../support/postgres/fake_postgres.ts";
 
 /** Writes the first head, and returns the function that lets the daemon poll once. */
-export function startFormatOne(postgres: FakePostgres, keys: Keys, log: (text: string) => void): () => void {
+export function startFormatOne(
+  postgres: FakePostgres,
+  keys: Keys,
+  { log, wallMs }: { readonly log: (text: string) => void; readonly wallMs: () => number },
+): () => void {
   const takeOver = (last?: Head) => {
     const sequence = last ? last.sequence + 2 ** 32 : 1;
     const term = `old${postgres.revision}`;
@@ -24,7 +29,7 @@ export function startFormatOne(postgres: FakePostgres, keys: Keys, log: (text: s
       first: 0,
       end: 0,
       snapshotWeight: 0,
-      token: last ? last.token + 2 ** 40 : 0,
+      token: last ? floorAfterLoss(last.token, wallMs(), wallMs()) : 0,
       atMs: 0,
       loss: last && "failover",
     };

@@ -9,7 +9,7 @@
 import { nextTick } from "node:process";
 import { Random } from "../support/model/environment.ts";
 
-const EPOCH_MS = Date.UTC(2030, 0, 1, 12);
+export const EPOCH_MS = Date.UTC(2030, 0, 1, 12);
 /** A run with more events than this is in a busy loop. */
 const EVENTS_MAX = 1_000_000;
 const realSetImmediate = setImmediate;
