@@ -96,6 +96,7 @@ import {
   type TopPage,
   type TryOptions,
   type ValueBlock,
+  type WaitCycle,
   type Watch,
   type WatchedEvent,
   type WatchOptions,
@@ -131,7 +132,15 @@ export interface Everything {
     WebSocketLike,
   ];
   readonly parties: readonly [CycleParty, ExplainedHolder, ExplainedWaiter, Party, PartyRef, SessionState];
-  readonly names: readonly [ExplainedName, NameReport, NameState, ValueBlock, Labels, ServerStatus];
+  readonly names: readonly [
+    ExplainedName,
+    NameReport,
+    NameState,
+    ValueBlock,
+    Labels,
+    ServerStatus,
+    WaitCycle,
+  ];
   readonly administration: readonly [
     BackupSummary,
     RecoveryCause,
