@@ -164,7 +164,7 @@ export interface OpenedStore {
   /** The secret with which lease keys are hashed. */
   readonly keySecret: Uint8Array;
   /** The journal that confirms all output. */
-  readonly replication: { wake(): void; readonly outage: string | undefined };
+  readonly replication: Pick<Term, "wake" | "outage" | "heartbeat">;
   readonly cluster: ClusterView;
   /** Set on the active daemon. */
   readonly queryStandbys?: QueryStandbys;
@@ -244,13 +244,7 @@ export class Service {
       audit: throttledAudit(context.audit, resources.use(new Throttle())),
     });
     const batch = this.#batch;
-    this.gate = new OutputGate({
-      clock,
-      timers,
-      batch,
-      onHeld: () => replication.wake(),
-      outage: () => replication.outage,
-    });
+    this.gate = new OutputGate({ clock, timers, batch, term: replication });
     this.connections = new Connections({
       clock,
       timers,
@@ -283,6 +277,7 @@ export class Service {
       dispatcher,
       leases,
       storeId: storeIdOf(keySecret),
+      pingDelayMs: replication.heartbeat?.intervalMs,
     });
     this.#protocols = { ...protocols, original: opened.createProxy ?? protocols.original };
   }
@@ -404,6 +399,7 @@ export class Service {
     const { store } = this.#opened;
     // The end of a batch can change the table again, because a drain then disconnects idle sessions.
     do this.#batch(() => store.commit()); while (store.hasChanges);
+    this.gate.onCommit();
   }
 
   /** See `JournalHost`. */
@@ -553,11 +549,12 @@ export class Service {
     const { clock } = this.#context;
     const state = this.#state;
     if (state.name === "draining" && this.#sessions.drain.isComplete()) state.drained.resolve();
-    // A change without output, such as a new wait, must be committed too.
-    if (this.hasChanges) this.#opened.replication.wake();
+    const hasTimers = state.name === "serving" || state.name === "draining";
+    if (this.hasChanges && hasTimers) this.gate.requestCommit();
+    else if (this.hasChanges) this.#opened.replication.wake();
     // Leases are served until the pending HTTP requests have finished.
     if (state.name === "finishing") this.#recorder?.catchUp();
-    if ((state.name !== "serving" && state.name !== "draining") || this.#isAwaitingPoll) return;
+    if (!hasTimers || this.#isAwaitingPoll) return;
     const dueMs = this.#timers.nextMs();
     if (dueMs >= this.#timerDueMs) return;
     clearTimeout(this.#timer);
@@ -768,7 +765,7 @@ function throttledAudit(audit: Audit, throttle: Throttle): (event: string, field
 
 function createProtocols(
   { serverName, limits }: ServiceContext,
-  parts: Pick<NativeOptions, "sessions" | "dispatcher" | "leases" | "storeId">,
+  parts: Pick<NativeOptions, "sessions" | "dispatcher" | "leases" | "storeId" | "pingDelayMs">,
 ): Protocols {
   const { sessions } = parts;
   const { frameBytesMax, locksPerSessionMax, textSilenceMs, heartbeatMs } = limits;

@@ -170,6 +170,8 @@ export const OPERATIONS = {
       defaultGrace: "flag?",
       /** Declares that the session acquires only jobs, which limits the pause of a recovery ([P-199]). */
       jobsOnly: "flag?",
+      /** Lets the server answer this connection's releases before it has committed them ([P-200]). */
+      earlyRelease: "flag?",
       /** The session to resume; then the fields that describe a new session must be absent. */
       resume: "resume?",
       /** Declares that the client will not acquire locks, so a draining daemon still accepts it. */
@@ -197,6 +199,8 @@ export const OPERATIONS = {
       storeId: "text?",
       /** The granted grace period in ms, which may be less than requested. Absent if there is none. */
       grace: "ms?",
+      /** How many ms longer the response to a `background` ping can take ([P-201]). */
+      pingDelay: "ms?",
       /** The credential for resuming. Sent only for a new session with a grace period. */
       secret: "text?",
       /** Set if the session was resumed, in which case the following fields are present. */
@@ -211,7 +215,10 @@ export const OPERATIONS = {
   },
   /** A heartbeat. */
   ping: {
-    fields: {},
+    fields: {
+      /** Declares that no caller waits for the response, which may therefore take `pingDelay` longer. */
+      background: "flag?",
+    },
     response: {
       /** Updated values of the same fields in the hello response. */
       now: "time?",

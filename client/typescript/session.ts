@@ -111,6 +111,10 @@ export class Session implements ConnectionListener, LockSession {
   /** Server time minus the client's monotonic time. */
   #serverOffsetMs: number | undefined;
   #identity: Resume | undefined;
+  /** Sent with each hello, unless the first server has rejected it ([P-200]). */
+  #earlyRelease: true | undefined;
+  /** Set if the server may delay a background ping, and the pings are sent that much sooner ([P-201]). */
+  #background: true | undefined;
   /** The session timer. Undefined if there is no grace period and heartbeats are disabled. */
   #timer: ExpiryTimer | undefined;
   /** The validity timer. Undefined if the server guarantees locks for the lifetime of the session. */
@@ -141,12 +145,14 @@ export class Session implements ConnectionListener, LockSession {
   ): Promise<Session> {
     const session = new Session(options);
     const { client, graceMs: grace, defaultGrace, jobsOnly, queryOnly } = options;
+    session.#earlyRelease = grace ? true : defaultGrace;
     try {
       await session.#handshake(openTransport, { client, grace, defaultGrace, jobsOnly, queryOnly }, signal);
     } catch (error) {
-      // A server without `--default-grace` rejects both fields ([P-197]).
+      // A server of the first release rejects these three fields ([P-197]).
       const isRejected = error instanceof LockError && error.code === "BAD_REQUEST";
-      if (!isRejected || !(defaultGrace || jobsOnly)) throw error;
+      if (!isRejected || !(defaultGrace || jobsOnly || session.#earlyRelease)) throw error;
+      session.#earlyRelease = undefined;
       const fallbackMs = defaultGrace ? Math.max(grace ?? 0, GRACE_MS_DEFAULT) : grace;
       await session.#handshake(openTransport, { client, grace: fallbackMs, queryOnly }, signal);
     }
@@ -226,9 +232,9 @@ export class Session implements ConnectionListener, LockSession {
     return this.validMs() === 0 || !!this.#timer?.isStale || !!this.#validity?.isStale;
   }
 
-  async ping(): Promise<void> {
+  async ping(background?: true): Promise<void> {
     const sentMs = this.clock.now();
-    await this.requests.send("ping", {}, (response) => {
+    await this.requests.send("ping", { background }, (response) => {
       this.#syncServerTime(response);
       this.#extendTimers(sentMs, response.validFor);
     }).response;
@@ -413,7 +419,7 @@ export class Session implements ConnectionListener, LockSession {
       // Register pending acquires before the hello, because a grant can immediately follow its response.
       if (connection.renewer) this.requests.announceTo(connection.renewer);
       const sentMs = this.clock.now();
-      const hello = { version: PROTOCOL_VERSION, accessKey, ...fields };
+      const hello = { version: PROTOCOL_VERSION, accessKey, earlyRelease: this.#earlyRelease, ...fields };
       const onHello = (response: HelloResponse) => this.#onHello(connection, response, sentMs);
       const { id, response } = this.requests.send("hello", hello, onHello, connection);
       this.#helloId = helloId = id;
@@ -453,8 +459,8 @@ export class Session implements ConnectionListener, LockSession {
     } else {
       const waiting = new Set(hello.waiting);
       const held = new Set(hello.locks?.map(({ lock }) => lock));
-      // Cancel requests that were abandoned while disconnected, or they would block a retry for the same
-      // name.
+      // Cancel requests that were abandoned while disconnected, and locks whose release a failover has
+      // forgotten ([P-200]). Either would block a retry for the same name.
       for (const id of [...held, ...waiting]) {
         if (!this.locks.has(id) && !this.requests.has(id)) this.#cancel(id);
       }
@@ -473,7 +479,10 @@ export class Session implements ConnectionListener, LockSession {
     if (this.#validity !== undefined) this.renewer?.keep("validity", this.#validity.renewedLifeMs!);
   }
 
-  #startTimers({ grace, heartbeat: heartbeatMs, validFor }: HelloResponse, sinceMs: number): void {
+  #startTimers(hello: HelloResponse, sinceMs: number): void {
+    const { grace, heartbeat: heartbeatMs, validFor, pingDelay = 0 } = hello;
+    const pingMs = grace && Math.min(grace / PINGS_PER_GRACE, PING_INTERVAL_MS_MAX);
+    this.#background = pingMs && pingDelay > 0 && pingDelay <= pingMs / 2 ? true : undefined;
     const begin = (id: RenewalId, ttlMs: number | undefined, lose: (details: LossDetails) => void) =>
       ttlMs === undefined ? undefined : new ExpiryTimer({
         clock: this.clock,
@@ -481,8 +490,8 @@ export class Session implements ConnectionListener, LockSession {
         ttlMs,
         renews: true,
         omitsAdvice: this.omitsAdvice,
-        renewEveryMs: grace && Math.min(grace / PINGS_PER_GRACE, PING_INTERVAL_MS_MAX),
-        renew: () => this.ping(),
+        renewEveryMs: pingMs && pingMs - (this.#background ? pingDelay : 0),
+        renew: () => this.ping(this.#background),
         warn: () => this.locks.forEach((lock) => lock.warn()),
         confirmedMs: () =>
           id === "session" && this.#connection?.isLocal
@@ -518,7 +527,7 @@ export class Session implements ConnectionListener, LockSession {
 
   /** Sends a ping and ignores errors, since the heartbeat monitor detects a missing response. */
   #sendHeartbeat(): void {
-    this.ping().catch(() => {});
+    this.ping(this.#background).catch(() => {});
   }
 
   #onPush(push: Push): void {

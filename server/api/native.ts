@@ -27,6 +27,7 @@ import { heldLock } from "../lock/responses.ts";
 import { assert, assertNever } from "../runtime/assert.ts";
 import type { Access } from "../auth/access.ts";
 import { faultOf } from "../runtime/refusal.ts";
+import { mayForgetRelease } from "../session/early_release.ts";
 import type { Leases } from "../session/leases.ts";
 import type { Forwarding, Session, SessionEffect, SessionListener } from "../session/session.ts";
 import type { ResumeOptions, Sessions } from "../session/sessions.ts";
@@ -47,6 +48,9 @@ import {
   WAIT_SLACK_MS,
 } from "./protocol_handler.ts";
 
+/** In a shorter grace period, a delayed pong would take too large a part of the time between pings. */
+const DELAYED_PING_GRACE_MS_MIN = 15_000;
+
 export interface NativeOptions {
   readonly sessions: Sessions;
   readonly dispatcher: Dispatcher;
@@ -56,6 +60,8 @@ export interface NativeOptions {
   readonly limits: HelloResponse["limits"];
   /** The heartbeat interval of sessions without a grace period. 0 disables their heartbeats. */
   readonly heartbeatMs: number;
+  /** How long a background ping may wait for a commit to start [P-201]. Undefined if it never waits. */
+  readonly pingDelayMs?: number | undefined;
 }
 
 export class NativeHandler implements ProtocolHandler, SessionListener {
@@ -76,6 +82,9 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
    */
   readonly #unreported = new Set<number>();
   #isHelloSent = false;
+  /** Whether the client has asked for early releases, and the latest request that can be one [P-200]. */
+  #wantsEarlyRelease = false;
+  #earlyRelease: number | undefined;
   /**
    * Whether a disconnect ends the session despite its grace period [P-160]. Not before the first request
    * after the hello, because a client abandons a slow resume in order to try again.
@@ -156,6 +165,9 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   /** Decides when a response that the journal has not confirmed is replaced by "unavailable" [P-109]. */
   #deliveryOf(effect: SessionEffect & { readonly request: number }): Delivery | undefined {
     const { type, request: id } = effect;
+    if (type === "released" && id === this.#earlyRelease) {
+      return { ...this.#replacement(id, RESPONSE_TIMEOUT_MS), mayBeEarly: true };
+    }
     const waitEndsMs = this.#waitEndsMs.get(id);
     this.#waitEndsMs.delete(id);
     // After an error, the client would assume that the lock is still in its old mode.
@@ -208,6 +220,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     if (this.#session) {
       return this.#refuse(id, { code: "BAD_REQUEST", message: "This connection already has a session." });
     }
+    this.#wantsEarlyRelease = hello.earlyRelease === true;
     try {
       const access = this.#options.sessions.authenticator.authenticate(accessKey, this.#channel.peer);
       if (resume) this.#resume(id, resume, access);
@@ -290,6 +303,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       heartbeat: heartbeatMs,
       now: this.#wallMs,
       grace: graceMs || undefined,
+      pingDelay: this.#pingDelayOf(session),
       validFor: validForMs,
       storeUnavailable: sessions.store.available ? undefined : true,
       storeId: this.#options.storeId,
@@ -309,7 +323,14 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     if (this.#unreported.size > 0 && "lock" in request) this.#unreported.delete(request.lock);
     switch (request.op) {
       case "ping":
-        return this.#pong(id, session);
+        return this.#pong(request, session);
+      case "release": {
+        // A release that was repeated after a failover would not record the client's own expiry.
+        const mayBeEarly = this.#wantsEarlyRelease && !request.expired &&
+          mayForgetRelease(this.#options.sessions.store.table, session.locks, request.lock);
+        this.#earlyRelease = mayBeEarly ? id : undefined;
+        return session.execute(request);
+      }
       case "bye":
         this.#session = undefined;
         this.#isClosed = true;
@@ -337,10 +358,17 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     }
   }
 
-  #pong(id: number, { validForMs: validFor }: Session): void {
-    const frame = encodeMessage({ id, ok: true, now: this.#wallMs, validFor });
+  #pong({ id, background }: Checked<"ping">, session: Session): void {
+    const isBackground = background === true && this.#pingDelayOf(session) !== undefined;
+    // A time that waits for the heartbeat would set the client's estimate of our clock back.
+    const now = isBackground ? undefined : this.#wallMs;
+    const frame = encodeMessage({ id, ok: true, now, validFor: session.validForMs });
     // Until the hello is confirmed, the journal may know the session only as detached.
-    this.#channel.send(frame, { dueMs: Infinity, isPong: this.#isHelloSent });
+    this.#channel.send(frame, { dueMs: Infinity, isPong: this.#isHelloSent, isBackground });
+  }
+
+  #pingDelayOf({ graceMs }: Session): number | undefined {
+    return graceMs >= DELAYED_PING_GRACE_MS_MIN ? this.#options.pingDelayMs : undefined;
   }
 
   /** The current Unix time in milliseconds, as reported to clients. */

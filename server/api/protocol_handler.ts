@@ -43,8 +43,11 @@ export type CloseCode = typeof CLOSE[keyof typeof CLOSE];
 export interface Delivery {
   /** The monotonic time at which to give up. */
   readonly dueMs: number;
-  /** See `Output.isPong`. */
+  /** See `Output`. */
   readonly isPong?: boolean;
+  readonly isBackground?: boolean;
+  /** Whether a failover may forget what the frame reports, so that it need not wait for its commit [P-200]. */
+  readonly mayBeEarly?: boolean;
   readonly onSent?: () => void;
   /** Returns the "unavailable" frame to send instead. Without it, the connection fails with that error. */
   readonly replace?: (fault: Fault) => string | undefined;

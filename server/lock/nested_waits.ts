@@ -73,6 +73,11 @@ export class NestedWaits {
     }
   }
 
+  /** Whether any wait lists this lock as enclosing it. */
+  encloses(lock: LockRequest): boolean {
+    return this.#byLock.size > 0 && this.#byLock.has(keyOf(lock.session.id, lock.id));
+  }
+
   /** Yields the waits inside a held lock. */
   *inside(lock: LockRequest, { mustBeProven = false } = {}): Generator<Waiter> {
     for (const [waiter, { proven }] of this.#byLock.get(keyOf(lock.session.id, lock.id)) ?? []) {

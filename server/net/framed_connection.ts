@@ -132,7 +132,11 @@ export abstract class FramedConnection implements Connection, Channel {
 
   send(frame: string, delivery?: Delivery): void {
     if (!this.isOpen) return;
-    if (this.#gate) return this.#hold(this.#gate, frame, delivery);
+    const gate = this.#gate;
+    // If a release overtook its held grant, a failover could forget both, and the client would repeat only
+    // the acquire.
+    const isEarly = delivery?.mayBeEarly && this.#heldBytes === 0 && gate?.allowsEarlyOutput;
+    if (gate && !isEarly) return this.#hold(gate, frame, delivery);
     this.#enqueue(frame);
     delivery?.onSent?.();
   }
@@ -153,6 +157,7 @@ export abstract class FramedConnection implements Connection, Channel {
     gate.hold({
       dueMs: delivery?.dueMs ?? Infinity,
       isPong: delivery?.isPong,
+      isBackground: delivery?.isBackground,
       deliver: () => {
         if (!this.#gate) return;
         finish(frame);

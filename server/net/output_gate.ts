@@ -5,6 +5,9 @@
  * transaction, which also confirms the term, and in a local directory it is a write. See
  * `docs/internals/design/journal.md#the-output-gate`.
  *
+ * The gate also decides when a commit is needed. In a database, where commits are expensive, background output
+ * waits for the next heartbeat, and a change without output waits briefly for another commit to carry it.
+ *
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
@@ -12,9 +15,12 @@ import { assert } from "../runtime/assert.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Task, Timers } from "../runtime/deadlines.ts";
 import { unavailable } from "../runtime/refusal.ts";
+import type { Term } from "../store/election.ts";
 
 /** How often held outputs are checked against their deadlines. */
 const SWEEP_INTERVAL_MS = 100;
+/** How long a change without output waits. An application's next acquire usually follows its release sooner. */
+const CARRY_MS = 5;
 
 /** A frame, response or chunk of a stream. Exactly one of its methods is called, once. */
 export interface Output {
@@ -22,6 +28,8 @@ export interface Output {
   readonly dueMs: number;
   /** Whether it only says that the session is alive, and so need not wait for other sessions' changes. */
   readonly isPong?: boolean | undefined;
+  /** Whether it can wait for the term's next heartbeat, if there are any. */
+  readonly isBackground?: boolean | undefined;
   deliver(): void;
   /** Called when the output is overdue, or the gate has closed. Its changes may still be committed. */
   giveUp(fault: Fault): void;
@@ -32,10 +40,7 @@ export interface OutputGateOptions {
   readonly timers: Timers;
   /** Runs work that may produce output. */
   readonly batch: (work: () => void) => void;
-  /** Requests a transaction. It must not start within this call. */
-  readonly onHeld: () => void;
-  /** Returns a sentence that explains why transactions are not succeeding. */
-  readonly outage: () => string | undefined;
+  readonly term: Pick<Term, "wake" | "outage" | "heartbeat">;
 }
 
 export class OutputGate {
@@ -46,6 +51,7 @@ export class OutputGate {
   #offset = 0;
   #isClosed = false;
   readonly #sweep: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#giveUpOverdue(now) };
+  readonly #carry: Task = { dueMs: Infinity, heapIndex: -1, run: () => this.#options.term.wake() };
 
   constructor(options: OutputGateOptions) {
     this.#options = options;
@@ -58,21 +64,38 @@ export class OutputGate {
 
   /** Whether output is known to be stuck, so that a new client had better try another daemon. */
   get isStalled(): boolean {
-    return this.#isClosed || this.#options.outage() !== undefined;
+    return this.#isClosed || this.#options.term.outage !== undefined;
+  }
+
+  /** Whether a response that may be forgotten can be sent without waiting here [P-200]. */
+  get allowsEarlyOutput(): boolean {
+    return !this.#isClosed && this.#options.term.heartbeat?.isRecent === true;
   }
 
   /** The error that replaces an output. */
   get fault(): Fault {
-    return unavailable(this.#options.outage() ?? "the store is slow to respond.");
+    return unavailable(this.#options.term.outage ?? "the store is slow to respond.");
   }
 
   /** Delivers an output once it is confirmed. Call it in a batch. */
   hold(output: Output): void {
     if (this.#isClosed) return output.giveUp(this.fault);
-    const { clock, timers, onHeld } = this.#options;
+    const { clock, timers, term } = this.#options;
     this.#held.push(output);
     if (this.#sweep.heapIndex === -1) timers.set(this.#sweep, clock.now() + SWEEP_INTERVAL_MS);
-    onHeld();
+    if (!output.isBackground || !term.heartbeat) term.wake();
+  }
+
+  /** Requests a commit of changes that have no output, such as a new wait. Call it in a batch. */
+  requestCommit(): void {
+    const { clock, timers, term } = this.#options;
+    if (!term.heartbeat) term.wake();
+    else if (this.#carry.heapIndex === -1) timers.set(this.#carry, clock.now() + CARRY_MS);
+  }
+
+  /** Notes that a commit has taken all changes so far. */
+  onCommit(): void {
+    this.#options.timers.set(this.#carry, Infinity);
   }
 
   /** Resolves when the output so far is confirmed, or to an error after `timeoutMs`. */
@@ -116,6 +139,7 @@ export class OutputGate {
   close(): void {
     this.#isClosed = true;
     this.#options.timers.set(this.#sweep, Infinity);
+    this.#options.timers.set(this.#carry, Infinity);
     const held = this.#take(this.mark, () => true);
     this.#options.batch(() => held.forEach((output) => output.giveUp(this.fault)));
   }

@@ -136,6 +136,14 @@ export interface RecoverOptions {
   readonly pause: () => Promise<void>;
 }
 
+/** The regular writes of a term in a database, where each commit is expensive. */
+export interface TermHeartbeat {
+  /** A commit starts at least this often. */
+  readonly intervalMs: number;
+  /** Whether a write was acknowledged so recently that no standby can have given up on this daemon since. */
+  readonly isRecent: boolean;
+}
+
 /** The period in which one daemon is active, and its access to the journal. */
 export interface Term {
   /** The Unix socket at which standbys expect this daemon, if any. */
@@ -148,6 +156,8 @@ export interface Term {
   readonly isConfirmed: boolean;
   /** Why nothing can be committed at the moment, if that is the case. */
   readonly outage: string | undefined;
+  /** Undefined on a directory. */
+  readonly heartbeat?: TermHeartbeat | undefined;
   /** Whether a daemon that has called {@link Election.announce} may still be running, even if frozen. */
   readonly isRunning?: (daemon: string) => boolean;
   /**

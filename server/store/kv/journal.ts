@@ -20,7 +20,7 @@ import type { Fault } from "../../../client/protocol/codes.ts";
 import { assert } from "../../runtime/assert.ts";
 import type { Clock } from "../../runtime/clock.ts";
 import type { Log } from "../../runtime/log.ts";
-import type { JournalHost, TermEnd } from "../election.ts";
+import type { JournalHost, TermEnd, TermHeartbeat } from "../election.ts";
 import { encodeLines } from "../journal/codec.ts";
 import type { JournalRecord, JournalSink } from "../journal/records.ts";
 import {
@@ -39,6 +39,8 @@ import { encodeChunk, encodeValue, type Head, type Keys, type Progress, weightOf
 
 /** The head is written at least this often. That records the time, and shows standbys that we are alive. */
 export const HEARTBEAT_MS = 500;
+/** A standby replaces a running daemon only after two missed heartbeats. This leaves a margin to that. */
+const RECENT_MS = 1.5 * HEARTBEAT_MS;
 /** A third of etcd's default `--max-request-bytes`. */
 const CHUNK_BYTES_MAX = 512 * 1_024;
 /** A snapshot starts when the journal exceeds this weight, and twice that of the last snapshot. */
@@ -94,6 +96,7 @@ export class KvJournal implements JournalSink {
   readonly epochMs: number;
   /** Resolves when the term has ended. Rejects only on an internal error. */
   readonly ended: Promise<TermEnd>;
+  readonly heartbeat: TermHeartbeat;
   /** Undefined while the table is being restored. */
   #host: JournalHost | undefined;
   readonly #options: KvJournalOptions;
@@ -117,6 +120,8 @@ export class KvJournal implements JournalSink {
   /** When the last successful transaction, and the last write, were sent. */
   #confirmedMs: number;
   #writtenMs: number;
+  /** When the last acknowledged write was first sent. */
+  #acknowledgedMs = -Infinity;
   #timeoutMs: number;
   /** Why transactions fail. It is the default while one is merely slow. */
   #failure: FaultReason = "failed";
@@ -137,6 +142,13 @@ export class KvJournal implements JournalSink {
     this.#token = head.token;
     this.#confirmedMs = this.#writtenMs = clock.now();
     this.epochMs = head.atMs - clock.now();
+    const isRecent = () => this.#state === "writing" && clock.now() - this.#acknowledgedMs < RECENT_MS;
+    this.heartbeat = {
+      intervalMs: HEARTBEAT_MS,
+      get isRecent() {
+        return isRecent();
+      },
+    };
     this.ended = this.#run();
   }
 
@@ -402,6 +414,7 @@ export class KvJournal implements JournalSink {
       if (outcome.succeeded) this.#state = "writing";
       if (outcome.succeeded || this.#hasLinearizableReads) {
         this.#acknowledged = { term: next.term, sequence: next.sequence, token: next.token };
+        this.#acknowledgedMs = this.#writtenMs;
         this.#options.observer?.onAcknowledged(next);
       }
       this.#head = next;

@@ -1,0 +1,25 @@
+/**
+ * Decides which releases may be answered before they are committed [P-200].
+ *
+ * A failover can forget such a release. That only keeps the lock for longer, until its client has resumed and
+ * released it again. This module excludes the locks for which it would do more harm than that.
+ *
+ * @module
+ */
+import type { SessionLocks } from "../lock/request.ts";
+import type { LockTable } from "../lock/table.ts";
+
+/** If the client dies along with the daemon, a forgotten release blocks the name for this long at most. */
+const GRACE_MS_MAX = 60_000;
+
+/** Whether the release of a session's lock may be forgotten. Call it before the release. */
+export function mayForgetRelease({ nestedWaits }: LockTable, session: SessionLocks, id: number): boolean {
+  const lock = session.held(id);
+  if (!lock || session.graceMs === 0 || session.graceMs > GRACE_MS_MAX) return false;
+  // These releases record something: the end of a run, the start of a minimum hold, or that a value is valid.
+  if (lock.kind === "job" || lock.command.atLeastMs !== undefined) return false;
+  if (lock.entries.some(({ valueOpen }) => valueOpen)) return false;
+  // A restored lock would seem to be held by someone who waits, and could close a cycle that does not exist.
+  const isOwnerWaiting = lock.owner !== undefined && session.waitsOfOwner.has(lock.owner);
+  return !isOwnerWaiting && !lock.conversion && !nestedWaits.encloses(lock);
+}
