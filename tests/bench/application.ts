@@ -20,6 +20,8 @@ export interface Workload {
   readonly connections?: number;
   /** The index of the first of those connections. Default: 0. */
   readonly offset?: number;
+  /** Whether each lock has a connection of its own, which is closed afterwards. */
+  readonly reconnects?: boolean;
 }
 
 export type Library = keyof typeof LIBRARIES;
@@ -39,7 +41,7 @@ const openRedis = (options = {}) => new (require("ioredis").Redis)(port, HOST, o
 /** All connections of a workload share one pool, because PostgreSQL limits their number. */
 let sharedPool: ReturnType<typeof require>;
 function openPool() {
-  const address = { host: HOST, port, user: "test", database: "postgres" };
+  const address = { host: HOST, port, user: "distrilock", password: "test-password", database: "locks" };
   return sharedPool ??= new (require("pg").Pool)({ ...address, max: 64, idleTimeoutMillis: 0 });
 }
 
@@ -58,18 +60,19 @@ function openClient(index: number, options: ConnectOptions = {}): Promise<Client
 const LIBRARIES = {
   async distrilock(index: number): Promise<Section> {
     const client = await openClient(index);
-    return (name) => client.request(name, body);
+    return Object.assign((name: string) => client.request(name, body), { close: () => client.close() });
   },
   redlock: () => openRedlock(false),
   "pipelined-redlock": () => openRedlock(true),
   "redis-semaphore"(): Section {
     const [{ Mutex }, redis] = [require("redis-semaphore"), openRedis()];
-    return async (name) => {
+    const section = async (name: string) => {
       const mutex = new Mutex(redis, name, { acquireTimeout: 60_000, retryInterval: RETRY_MS });
       await mutex.acquire();
       await body();
       await mutex.release();
     };
+    return Object.assign(section, { close: () => redis.quit() });
   },
   pg(): Section {
     const pool = openPool();
@@ -118,16 +121,23 @@ const sections: Section[] = [];
 /** The locks that `hold` acquired, by client. */
 const held: Lock[][] = [];
 
+async function onNewConnection(name: string, task: number): Promise<void> {
+  const section = await LIBRARIES[library](0);
+  await section(name, task);
+  await section.close!();
+}
+
 const COMMANDS = {
   /** Runs a workload for `ms`. */
-  async run({ tasks, names, connections = 1, offset = 0 }: Workload, ms: number) {
+  async run({ tasks, names, connections = 1, offset = 0, reconnects }: Workload, ms: number) {
     while (sections.length < offset + connections) sections.push(await LIBRARIES[library](sections.length));
     const [startMs, startCpu] = [performance.now(), process.cpuUsage()];
     let [count, worstMs] = [0, 0];
     await concurrently(tasks, async (task) => {
+      const section = reconnects ? onNewConnection : sections[offset + task % connections]!;
       for (let nowMs = performance.now(); nowMs < startMs + ms; count++) {
         const calledMs = nowMs;
-        await sections[offset + task % connections]!(NAMES[names](task), task);
+        await section(NAMES[names](task), task);
         nowMs = performance.now();
         worstMs = Math.max(worstMs, nowMs - calledMs);
       }

@@ -14,7 +14,11 @@ import net from "node:net";
 import process from "node:process";
 
 /** Acquires a lock for a task, and releases it. */
-export type Section = (name: string, task: number) => Promise<unknown>;
+export interface Section {
+  (name: string, task: number): Promise<unknown>;
+  /** Closes the connection. */
+  close?(): Promise<unknown>;
+}
 
 function int32(value: number): Buffer {
   const bytes = Buffer.alloc(4);

@@ -4,9 +4,11 @@
  *
  * @module
  */
+import { deepEqual } from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { parseArgs } from "node:util";
 import { compiledCore, dependenciesOf, javac } from "../clients/drivers/java.ts";
+import { buildBurst, BURST_CLIENTS, BURST_COUNTS } from "../support/daemon/gob_burst.ts";
 import { NO_ETCD } from "../support/etcd/etcd_cluster.ts";
 import { NO_ETCDCTL } from "../support/etcd/etcd_operator.ts";
 import { hasGo } from "../support/go.ts";
@@ -15,93 +17,63 @@ import { POSTGRES } from "../support/fencing/postgres_server.ts";
 import { REDIS_SERVER } from "../support/fencing/redis_server.ts";
 import { NO_POSTGRES } from "../support/postgres/server.ts";
 import { hasTool } from "../support/tools.ts";
-import type { Commands, Library, Workload } from "./application.ts";
+import type { Library, Workload } from "./application.ts";
 import { measureHistoryQueries } from "./history.ts";
+import { measure as measureAt, type System, type TitledWorkload } from "./measure.ts";
 import {
   type Application,
-  cpuMicros,
+  type Build,
+  type Database,
   HAS_ZOOKEEPER,
   memoryMb,
   ROOT,
   type Server,
   Testbed,
 } from "./processes.ts";
-import { comparisonTable, format, markdownTable, type Row, saveChart, saveSection } from "./report.ts";
+import {
+  comparisonTable,
+  format,
+  markdownTable,
+  perSecond,
+  type Row,
+  saveChart,
+  saveSection,
+  withSpread,
+} from "./report.ts";
 
 const NEW_NAMES = { title: "64 tasks, a new name every time", tasks: 64, names: "new" } as const;
 const CONNECTIONS = { ...NEW_NAMES, title: "64 connections", connections: 64 };
 const ONE_TASK = { title: "1 task, a new name every time", tasks: 1, names: "new" } as const;
-const WORKLOADS: readonly (Workload & { readonly title: string })[] = [
+const FOUR_TASKS = { ...ONE_TASK, title: "4 tasks, a new name every time", tasks: 4 };
+const HOT_NAME = { title: "16 tasks, one hot name", tasks: 16, names: "hot" } as const;
+const RECONNECTING = { ...ONE_TASK, title: "Connect, lock and close", reconnects: true };
+const WORKLOADS: readonly TitledWorkload[] = [
   { title: "64 tasks, one name each", tasks: 64, names: "own" },
   NEW_NAMES,
   ONE_TASK,
-  { title: "16 tasks, one hot name", tasks: 16, names: "hot" },
+  HOT_NAME,
 ];
 /** These names have lock files. */
-const PLAIN_WORKLOADS: typeof WORKLOADS = [
+const PLAIN_WORKLOADS: readonly TitledWorkload[] = [
   { title: "64 tasks, one plain name each", tasks: 64, names: "ownPlain" },
   { title: "64 tasks, a new plain name every time", tasks: 64, names: "newPlain" },
 ];
+const DATABASE_WORKLOADS = [NEW_NAMES, CONNECTIONS, FOUR_TASKS, ONE_TASK, HOT_NAME];
 const JAVA_LOCKS = 10_000;
 const JAVA_OUTAGE_MS = 6_000;
-const ROUNDS = 5;
+const IDLE_SESSIONS = 200;
+const IDLE_MS = 15_000;
+const BURSTS = 5;
 /** Differences of a few percent show only if the systems alternate faster than the machine's speed varies. */
 const FINE_SLICES = 5;
-/** New processes get this many rounds to compile their hot code, and each later workload gets one. */
-const WARM_UP_ROUNDS = 5;
 
-/** The part of an {@link Application} that {@link measure} uses. */
-interface System {
-  readonly server: Server;
-  call(command: "run", workload: Workload, ms: number): ReturnType<Commands["run"]>;
-}
-
-/** One run of a workload on one system. */
-type Round = Awaited<ReturnType<Commands["run"]>> & { system: string; serverCpuMicros: number };
-
-/**
- * Runs each workload in rounds that alternate between the systems, so that noise affects them equally.
- * `slices` divides each round into that many shorter ones.
- */
-async function measure(
+function measure(
   systems: Record<string, System>,
   workloads = WORKLOADS,
-  slices = 1,
+  slices = options.against ? FINE_SLICES : 1,
 ): Promise<Row[]> {
-  const rows: Row[] = [];
-  for (const workload of workloads) {
-    console.error(`… ${workload.title}`);
-    const warmUpMs = roundMs * (rows.length === 0 ? WARM_UP_ROUNDS : 1);
-    for (const application of Object.values(systems)) await application.call("run", workload, warmUpMs);
-    const rounds: Round[] = [];
-    for (let round = 0; round < ROUNDS * slices; round++) {
-      for (const [system, application] of Object.entries(systems)) {
-        const startMicros = cpuMicros(application.server);
-        const result = await application.call("run", workload, roundMs / slices);
-        rounds.push({ ...result, system, serverCpuMicros: cpuMicros(application.server) - startMicros });
-      }
-    }
-    for (const [system, own] of Map.groupBy(rounds, ({ system }) => system)) {
-      rows.push({ workload: workload.title, system, ...summarize(own) });
-    }
-  }
-  return rows;
-}
-
-/**
- * CPU time is averaged over all rounds. The kernel reports it in steps of 10 ms, and a single round may or
- * may not contain a garbage collection or a write to the history.
- */
-function summarize(rounds: readonly Round[]): Omit<Row, "workload" | "system"> {
-  const total = (field: "count" | "cpuMicros" | "serverCpuMicros") =>
-    rounds.reduce((sum, round) => sum + round[field], 0);
-  const rates = rounds.map(({ count, elapsedMs }) => count * 1_000 / elapsedMs).sort((a, b) => a - b);
-  return {
-    perSecond: rates[Math.floor(rates.length / 2)]!,
-    worstMs: Math.max(...rounds.map(({ worstMs }) => worstMs)),
-    clientMicros: total("cpuMicros") / total("count"),
-    serverMicros: total("serverCpuMicros") / total("count"),
-  };
+  const selected = workloads.filter(({ title }) => new RegExp(options.only).test(title));
+  return measureAt(systems, selected, { roundMs, slices });
 }
 
 function start(bed: Testbed, library: Library, server: Server, build = current): Application {
@@ -112,17 +84,66 @@ async function startWithDaemon(bed: Testbed, flags: string[], build = current): 
   return start(bed, "distrilock", await bed.daemon(build, [...flags, "--directory", bed.directory()]), build);
 }
 
+/** Starts daemons on a database, whose processes count as the server's too. */
+async function startOn(bed: Testbed, database: Database, build: Build, count = 1): Promise<Application> {
+  const daemons: Server[] = [];
+  while (daemons.length < count) daemons.push(await bed.daemon(build, [...database.flags]));
+  const [port, ...otherPorts] = daemons.map((daemon) => daemon.port) as [number, ...number[]];
+  const pids = [database, ...daemons].flatMap(({ pids }) => pids);
+  return start(bed, "distrilock", { ...database, port, otherPorts, pids }, build);
+}
+
+/** Starts distrilock and its peers. With `--against`, the other commit is the only peer. */
+async function lineUp(
+  ours: (build: Build) => Promise<Application>,
+  peers: () => Promise<Record<string, Application>>,
+): Promise<Record<string, Application>> {
+  return {
+    distrilock: await ours(current),
+    ...other ? { [options.against!]: await ours(other) } : await peers(),
+  };
+}
+
 async function measureApplication(bed: Testbed): Promise<string> {
-  const redis = await bed.redis();
-  const main = { distrilock: await startWithDaemon(bed, []), redlock: start(bed, "redlock", redis) };
-  const rows = await measure({
-    ...main,
-    "redlock, pipelined": start(bed, "pipelined-redlock", redis),
-    "redis-semaphore": start(bed, "redis-semaphore", redis),
-    PostgreSQL: start(bed, "pg", await bed.postgres()),
+  const systems = await lineUp((build) => startWithDaemon(bed, [], build), async () => {
+    const redis = await bed.redis();
+    return {
+      "redis-semaphore": start(bed, "redis-semaphore", redis),
+      redlock: start(bed, "redlock", redis),
+      "redlock, pipelined": start(bed, "pipelined-redlock", redis),
+      PostgreSQL: start(bed, "pg", { ...await bed.postgres(), countCommits: undefined }),
+    };
   });
+  const first = (count: number) => Object.fromEntries(Object.entries(systems).slice(0, count));
+  const rows = await measure(systems);
   if (options.write) await saveChart(rows);
-  return comparisonTable([...rows, ...await measure(main, PLAIN_WORKLOADS)], "redlock");
+  rows.push(...await measure(first(3), PLAIN_WORKLOADS), ...await measure(first(2), [RECONNECTING]));
+  return comparisonTable(rows);
+}
+
+/** Times the slowest response in a burst of the original's clients, at servers that have just started. */
+async function measureBurst(outer: Testbed): Promise<string> {
+  const burst = await buildBurst(outer.directory());
+  const times = builds.map(([name, build]) => ({ name, build, slowestMs: [] as number[] }));
+  for (let round = 0; round < BURSTS; round++) {
+    for (const { build, slowestMs } of times) {
+      await using bed = new Testbed();
+      const flags = ["--directory", bed.directory()];
+      const result = await burst(
+        (await bed.daemon(build, flags)).port,
+        (await bed.daemon(build, flags)).port,
+      );
+      deepEqual(result.counts, BURST_COUNTS);
+      slowestMs.push(result.slowestMs);
+    }
+  }
+  const rows = times.map((
+    { name, slowestMs },
+  ) => [name, withSpread(slowestMs), format(Math.max(...slowestMs))]);
+  return markdownTable(
+    [`${format(BURST_CLIENTS)} clients at once`, "Slowest response, ms", "Worst run"],
+    rows,
+  );
 }
 
 async function measureGo(bed: Testbed): Promise<string> {
@@ -134,7 +155,7 @@ async function measureGo(bed: Testbed): Promise<string> {
     distrilock: startGo("distrilock", daemon),
     redsync: startGo("redsync", await bed.redis()),
   });
-  return comparisonTable(rows, "redsync");
+  return comparisonTable(rows);
 }
 
 async function measureJava(bed: Testbed): Promise<string> {
@@ -167,49 +188,51 @@ async function measureJava(bed: Testbed): Promise<string> {
       `${JAVA_LOCKS - await ours.call("resume")}`,
     ],
   ]);
-  return `${comparisonTable(rows, "Redisson")}\n\n${held}`;
-}
-
-/** Starts daemons on an etcd of their own, with one member per daemon. */
-async function startCluster(bed: Testbed, size: 1 | 3): Promise<Application> {
-  const { urls, pids } = await bed.etcd(size);
-  const daemons: Server[] = [];
-  while (daemons.length < size) daemons.push(await bed.daemon(current, ["--etcd", urls]));
-  const [port, ...otherPorts] = daemons.map((daemon) => daemon.port) as [number, ...number[]];
-  return start(bed, "distrilock", {
-    port,
-    otherPorts,
-    pids: [...pids, ...daemons.flatMap(({ pids }) => pids)],
-  });
+  return `${comparisonTable(rows)}\n\n${held}`;
 }
 
 async function measureEtcd(): Promise<string> {
   const rows: Row[] = [];
   for (const size of [1, 3] as const) {
     await using bed = new Testbed();
-    const systems = {
-      distrilock: await startCluster(bed, size),
-      "etcd's lock": start(bed, "etcd-lock", await bed.etcd(size)),
-      ...size === 1 && HAS_ZOOKEEPER && { ZooKeeper: start(bed, "zookeeper", await bed.zooKeeper()) },
-    };
-    const workloads = size === 1
-      ? [NEW_NAMES, CONNECTIONS, ...WORKLOADS.slice(2)]
-      : [{ ...CONNECTIONS, title: "64 connections, three hosts" }];
-    rows.push(...await measure(systems, workloads));
+    const systems = await lineUp(
+      async (build) => startOn(bed, await bed.etcd(size), build, size),
+      async () => ({
+        "etcd's lock": start(bed, "etcd-lock", await bed.etcd(size)),
+        ...size === 1 && HAS_ZOOKEEPER && { ZooKeeper: start(bed, "zookeeper", await bed.zooKeeper()) },
+      }),
+    );
+    const threeHosts = { ...CONNECTIONS, title: "64 connections, three hosts" };
+    rows.push(...await measure(systems, size === 1 ? DATABASE_WORKLOADS : [threeHosts]));
   }
-  return comparisonTable(rows, "etcd's lock");
+  return comparisonTable(rows);
 }
 
-async function measurePostgres(bed: Testbed): Promise<string> {
-  const database = await bed.postgres();
-  const daemon = await bed.daemon(current, ["--postgres", database.url]);
-  const systems = {
-    distrilock: start(bed, "distrilock", { ...daemon, pids: [...daemon.pids, ...database.pids] }),
-    "advisory locks": start(bed, "pg", await bed.postgres()),
-    "a row per lock": start(bed, "pg-row", await bed.postgres()),
-  };
-  const rows = await measure(systems, [NEW_NAMES, CONNECTIONS, ...WORKLOADS.slice(2)]);
-  return comparisonTable(rows, "advisory locks");
+async function measurePostgres(bed: Testbed, hasReplica: boolean): Promise<string> {
+  const database = () => bed.postgres(hasReplica);
+  const systems = await lineUp(async (build) => startOn(bed, await database(), build), async () => ({
+    "advisory locks": start(bed, "pg", await database()),
+    "a row per lock": start(bed, "pg-row", await database()),
+  }));
+  return comparisonTable(
+    await measure(systems, hasReplica ? [NEW_NAMES, FOUR_TASKS, ONE_TASK] : DATABASE_WORKLOADS),
+  );
+}
+
+/** Counts what PostgreSQL has to write for sessions that each hold a lock, and do nothing else. */
+async function measureIdle(): Promise<string> {
+  const rows: string[][] = [];
+  for (const [name, build] of builds) {
+    await using bed = new Testbed();
+    const database = await bed.postgres();
+    await (await startOn(bed, database, build)).call("hold", IDLE_SESSIONS, IDLE_SESSIONS, {});
+    const read = async () => [await database.countCommits!(), await database.countWalBytes()] as const;
+    const before = await sleep(IDLE_MS / 3).then(read);
+    const after = await sleep(IDLE_MS).then(read);
+    const rate = (index: 0 | 1) => (after[index] - before[index]) * 1_000 / IDLE_MS;
+    rows.push([name, format(rate(0)), format(rate(1) * 86_400 / 1e6)]);
+  }
+  return markdownTable([`${IDLE_SESSIONS} idle sessions`, "Commits/s", "WAL, MB a day"], rows);
 }
 
 /** What can happen to the host that has both the active daemon and the etcd leader. */
@@ -236,7 +259,7 @@ async function surviveKill(
   hasStandby: boolean,
 ): Promise<string[]> {
   await using bed = new Testbed();
-  const flags = [`--${store}`, store === "postgres" ? (await bed.postgres()).url : bed.directory()];
+  const flags = store === "postgres" ? [...(await bed.postgres()).flags] : ["--directory", bed.directory()];
   const daemon = await bed.daemon(current, flags);
   const otherPorts = hasStandby ? [(await bed.daemon(current, flags)).port] : [];
   return await survive(bed, { ...daemon, otherPorts }, count, async () => {
@@ -277,7 +300,7 @@ async function measureHistory(bed: Testbed): Promise<string> {
     application.call(command, { ...workload, offset: 1 }, ms);
   const systems = { "history on": application, "history off": { server: off, call: atSecondDaemon } };
   const rows = await measure(systems, WORKLOADS, FINE_SLICES);
-  return `${comparisonTable(rows, "history off")}\n\n${measureHistoryQueries(bed.directory())}`;
+  return `${comparisonTable(rows)}\n\n${measureHistoryQueries(bed.directory())}`;
 }
 
 async function measureScale(bed: Testbed): Promise<string> {
@@ -298,31 +321,14 @@ async function measureScale(bed: Testbed): Promise<string> {
   const kept = await holder.call("resume");
   return markdownTable([`With ${lockCount.toLocaleString("en")} locks held`, "Result"], [
     ["Resident memory", `${format(residentMb)} MB (peak: ${format(peakMb)} MB)`],
-    ["Locks/s", `${format(full.perSecond)} (empty: ${format(empty.perSecond)})`],
-    ["Throughput relative to an empty server", (full.perSecond / empty.perSecond).toFixed(2)],
+    ["Locks/s", `${format(perSecond(full))} (empty: ${format(perSecond(empty))})`],
+    ["Throughput relative to an empty server", format(perSecond(full) / perSecond(empty))],
     ["Worst wait", `${format(full.worstMs)} ms (empty: ${format(empty.worstMs)} ms)`],
     ["Restart after SIGKILL, until ready", ready],
     ["Restart, until all holders have reconnected", elapsed()],
     ["Peak memory during the restart", `${format(memoryMb(restarted, "VmHWM"))} MB`],
     ["Locks lost", (lockCount - kept).toLocaleString("en")],
   ]);
-}
-
-/** Compares the working copy's client and daemon with those of `commit`. */
-async function compareWith(commit: string, isOnPostgres: boolean): Promise<void> {
-  const old = await workspace.build(commit);
-  await using bed = new Testbed();
-  const onPostgres = async (build: typeof old) =>
-    start(bed, "distrilock", await bed.daemon(build, ["--postgres", (await bed.postgres()).url]), build);
-  const systems = isOnPostgres
-    ? { "working copy": await onPostgres(current), [commit]: await onPostgres(old) }
-    : {
-      "working copy": await startWithDaemon(bed, []),
-      "working copy, history off": await startWithDaemon(bed, ["--history-size=off"]),
-      [commit]: await startWithDaemon(bed, [], old),
-    };
-  const rows = await measure(systems, [...WORKLOADS, ...isOnPostgres ? [] : PLAIN_WORKLOADS], FINE_SLICES);
-  console.log(`\n${comparisonTable(rows, commit)}\n`);
 }
 
 function fail(message: string): never {
@@ -343,17 +349,23 @@ const SECTIONS = [
     run: measureJava,
     missing: REDIS_SERVER && hasTool("mvn") ? undefined : "Redis or Maven is not installed",
   },
-  { name: "postgres", run: measurePostgres, missing: NO_POSTGRES },
+  { name: "burst", run: measureBurst, missing: hasTool("go") ? undefined : "Go is not installed" },
+  { name: "postgres", run: (bed: Testbed) => measurePostgres(bed, false), missing: NO_POSTGRES },
+  { name: "replica", run: (bed: Testbed) => measurePostgres(bed, true), missing: NO_POSTGRES },
+  { name: "idle", run: measureIdle, missing: NO_POSTGRES },
   { name: "etcd", run: measureEtcd, missing: NO_ETCD },
   { name: "failover", run: measureFailover, missing: NO_ETCD ?? NO_ETCDCTL ?? NO_POSTGRES },
   { name: "history", run: measureHistory, missing: undefined },
   { name: "scale", run: measureScale, missing: undefined },
 ];
+/** The sections that can compare two commits. */
+const COMPARING = ["application", "burst", "postgres", "replica", "idle", "etcd"];
 
 const { values: options, positionals } = parseArgs({
   allowPositionals: true,
   options: {
     against: { type: "string" },
+    only: { type: "string", default: "" },
     "round-ms": { type: "string" },
     locks: { type: "string", default: "1000000" },
     write: { type: "boolean", default: false },
@@ -362,24 +374,29 @@ const { values: options, positionals } = parseArgs({
 const roundMs = Number(options["round-ms"] ?? (options.against ? 400 : 1_000));
 const lockCount = Number(options.locks);
 const sections = positionals.length === 0
-  ? SECTIONS
+  ? SECTIONS.slice(0, options.against ? 1 : undefined)
   : positionals.map((requested) =>
     SECTIONS.find(({ name }) => name === requested) ??
       fail(`Unknown section "${requested}". Expected one of: ${SECTIONS.map(({ name }) => name).join(", ")}.`)
   );
 if (!(roundMs > 0 && lockCount > 0)) fail("--round-ms and --locks must be positive numbers.");
-if (options.against && (options.write || positionals.some((name) => name !== "postgres"))) {
-  fail('--against cannot be combined with --write, or with another section than "postgres".');
+if (options.write && (options.against || options.only)) {
+  fail("--write cannot be combined with --against or --only.");
+}
+if (options.against && positionals.some((name) => !COMPARING.includes(name))) {
+  fail(`--against works only for these sections: ${COMPARING.join(", ")}.`);
 }
 
 await using workspace = new Testbed();
-const [current, applicationPath] = await Promise.all([workspace.build(), workspace.installApplication()]);
-if (options.against) await compareWith(options.against, positionals.length > 0);
-else {
-  for (const { name, run, missing } of sections) {
-    await using bed = new Testbed();
-    const text = missing ? `Skipped: ${missing}` : await run(bed);
-    console.log(`\n${name}\n\n${text}\n`);
-    if (options.write && !missing) await saveSection(name, text);
-  }
+const [current, other, applicationPath] = await Promise.all([
+  workspace.build(),
+  options.against ? workspace.build(options.against) : undefined,
+  workspace.installApplication(),
+]);
+const builds = Object.entries<Build>({ distrilock: current, ...other && { [options.against!]: other } });
+for (const { name, run, missing } of sections) {
+  await using bed = new Testbed();
+  const text = missing ? `Skipped: ${missing}` : await run(bed);
+  console.log(`\n${name}\n\n${text}\n`);
+  if (options.write && !missing) await saveSection(name, text);
 }

@@ -11,10 +11,11 @@ import { fileURLToPath } from "node:url";
 import { buildSync } from "esbuild";
 import { runProgram } from "../clients/typescript/runtimes/toolbox.ts";
 import { EtcdCluster } from "../support/etcd/etcd_cluster.ts";
-import { startPostgres } from "../support/fencing/postgres_server.ts";
 import { startServer } from "../support/fencing/program.ts";
 import { startRedis } from "../support/fencing/redis_server.ts";
 import { freePorts } from "../support/ports.ts";
+import { PostgresPair } from "../support/postgres/pair.ts";
+import { PostgresServer } from "../support/postgres/server.ts";
 import type { Commands, Library } from "./application.ts";
 
 export const ROOT = fileURLToPath(new URL("../../", import.meta.url));
@@ -43,6 +44,13 @@ export interface Server {
   readonly otherPorts?: readonly number[];
   /** The processes whose CPU time counts as the server's. */
   readonly pids: readonly number[];
+  /** Resolves to a number that rises by one with each commit of the server's database. */
+  readonly countCommits?: (() => Promise<number>) | undefined;
+}
+
+export interface Database extends Server {
+  /** The daemon's options for this database. */
+  readonly flags: readonly string[];
 }
 
 /** The Java application can also count the threads of its library. */
@@ -149,19 +157,37 @@ export class Testbed extends AsyncDisposableStack {
     return { port, pids: [this.use(await startRedis(this.directory(), flags)).pid] };
   }
 
-  async postgres(): Promise<Server & { readonly url: string }> {
-    const port = freePorts(1)[0]!;
-    const settings = ["listen_addresses=127.0.0.1", `port=${port}`, "fsync=on"];
-    const url = `postgres://test@127.0.0.1:${port}/postgres`;
-    return { url, port, pids: [this.use(await startPostgres(this.directory(), settings)).pid] };
+  /** Starts PostgreSQL with its default settings. Only transactions that write count as commits. */
+  async postgres(hasReplica = false): Promise<Database & { countWalBytes(): Promise<number> }> {
+    const settings = { shared_buffers: "128MB" };
+    const pair = hasReplica
+      ? this.use(await PostgresPair.create({ isSynchronous: true, settings }))
+      : undefined;
+    const primary = pair?.primary ?? this.use(await PostgresServer.create(settings));
+    const read = async (value: string) => Number((await primary.query(`select ${value} as value`))[0]!.value);
+    return {
+      flags: ["--postgres", primary.url],
+      port: primary.port,
+      pids: (pair?.servers ?? [primary]).map(({ pid }) => pid!),
+      countCommits: () => read("pg_snapshot_xmax(pg_current_snapshot())"),
+      countWalBytes: () => read("pg_current_wal_lsn() - '0/0'"),
+    };
   }
 
   /** Starts etcd. The leader comes first, which is the best case for its clients. */
-  async etcd(count: 1 | 3): Promise<Server & { readonly urls: string }> {
+  async etcd(count: 1 | 3): Promise<Database> {
     const cluster = this.use(await EtcdCluster.start({ members: count }));
     const members = [...new Set([await cluster.leader(), ...cluster.members])];
-    const urls = members.map(({ url }) => url).join();
-    return { urls, port: Number(new URL(members[0]!.url).port), pids: members.map(({ pid }) => pid!) };
+    const { url } = members[0]!;
+    return {
+      flags: ["--etcd", members.map(({ url }) => url).join()],
+      port: Number(new URL(url).port),
+      pids: members.map(({ pid }) => pid!),
+      async countCommits() {
+        const response = await fetch(`${url}/v3/maintenance/status`, { method: "POST", body: "{}" });
+        return Number((await response.json()).raftIndex);
+      },
+    };
   }
 
   async zooKeeper(): Promise<Server> {

@@ -11,18 +11,43 @@ import { fileURLToPath } from "node:url";
 export interface Row {
   readonly workload: string;
   readonly system: string;
-  readonly perSecond: number;
+  /** The locks per second of each round. */
+  readonly rates: readonly number[];
   readonly worstMs: number;
   readonly clientMicros: number;
   readonly serverMicros: number;
+  /** The database's commits per lock, or NaN if they are not counted. */
+  readonly commits: number;
 }
 
 const ROOT = fileURLToPath(new URL("../../", import.meta.url));
 const PAGE = `${ROOT}docs/benchmarks.md`;
 const PICTURES = `${ROOT}docs/pictures`;
 
+/** Two runs agree in two digits at best. */
 export function format(value: number): string {
-  return value.toLocaleString("en", { maximumSignificantDigits: value < 100 ? 2 : 3 });
+  return value.toLocaleString("en", { maximumSignificantDigits: 2 });
+}
+
+/** Returns the value that `fraction` of the others are below. */
+export function quantile(values: readonly number[], fraction: number): number {
+  return values.toSorted((a, b) => a - b)[Math.round(fraction * (values.length - 1))]!;
+}
+
+/** The median round's locks per second. */
+export function perSecond({ rates }: Row): number {
+  return quantile(rates, 0.5);
+}
+
+/** Formats the median of `values`, and the range of their middle half. */
+export function withSpread(values: readonly number[], text: (value: number) => string = format): string {
+  const [low, median, high] = [0.25, 0.5, 0.75].map((fraction) => text(quantile(values, fraction)));
+  return `${median} (${low}–${high})`;
+}
+
+/** Formats a ratio, in steps of 0.05 from 1 on, and of 0.1 from 2 on. */
+function formatRatio(ratio: number): string {
+  return ratio < 1 || ratio >= 2 ? ratio.toPrecision(2) : (Math.round(ratio * 20) / 20).toFixed(2);
 }
 
 /** Formats a Markdown table that is also readable in a terminal. */
@@ -37,19 +62,27 @@ export function markdownTable(head: readonly string[], rows: readonly (readonly 
   return [line(head), line(rule), ...rows.map(line)].join("\n");
 }
 
-/** Formats rows with their throughput relative to the system `baseline`. */
-export function comparisonTable(rows: readonly Row[], baseline: string): string {
-  const cells = [...Map.groupBy(rows, ({ workload }) => workload).values()].flatMap((group) =>
-    group.map((row, index) => [
+/**
+ * Formats rows, of which the first of each workload is ours. Ratios compare a system's rounds with the
+ * neighbouring rounds of the workload's fastest other system.
+ */
+export function comparisonTable(rows: readonly Row[]): string {
+  const hasCommits = rows.some(({ commits }) => !Number.isNaN(commits));
+  const cells = [...Map.groupBy(rows, ({ workload }) => workload).values()].flatMap((group) => {
+    const [peer] = group.slice(1).sort((one, other) => perSecond(other) - perSecond(one));
+    return group.map((row, index) => [
       index === 0 ? row.workload : "",
       row.system,
-      format(row.perSecond),
-      (row.perSecond / group.find(({ system }) => system === baseline)!.perSecond).toFixed(2),
+      format(perSecond(row)),
+      row === peer
+        ? "1"
+        : withSpread(row.rates.map((rate, round) => rate / peer!.rates[round]!), formatRatio),
+      ...hasCommits ? [Number.isNaN(row.commits) ? "" : row.commits.toFixed(2)] : [],
       ...[row.worstMs, row.clientMicros, row.serverMicros].map(format),
-    ])
-  );
-  const costs = ["Worst wait, ms", "Client CPU, µs", "Server CPU, µs"];
-  return markdownTable(["Workload", "System", "Locks/s", `Ratio to ${baseline}`, ...costs], cells);
+    ]);
+  });
+  const costs = [...hasCommits ? ["Commits"] : [], "Worst wait, ms", "Client CPU, µs", "Server CPU, µs"];
+  return markdownTable(["Workload", "System", "Locks/s", "Ratio to the fastest peer", ...costs], cells);
 }
 
 /** Replaces one section's table on the benchmark page, and records where it was measured. */
@@ -90,7 +123,7 @@ export async function saveChart(rows: readonly Row[]): Promise<void> {
   const groups = [...Map.groupBy(rows, ({ workload }) => workload).values()];
   const [newNames, contended] = [groups[1]!, groups.at(-1)!];
   const panels = [
-    ...groups.map((group) => drawPanel(group, "Locks/s (higher is better)", (row) => row.perSecond)),
+    ...groups.map((group) => drawPanel(group, "Locks/s (higher is better)", perSecond)),
     drawPanel(contended, "Worst wait, ms (lower is better)", (row) => row.worstMs),
     drawPanel(newNames, "CPU per lock, µs (lower is better)", (row) => row.clientMicros + row.serverMicros),
   ];

@@ -205,7 +205,7 @@ async function soak(totalMs: number): Promise<string[]> {
   const directory = bed.directory();
   const deployments = {
     directory: await Deployment.start(bed, "Directory", ["--directory", directory]),
-    postgres: await Deployment.start(bed, "PostgreSQL", ["--postgres", (await bed.postgres()).url]),
+    postgres: await Deployment.start(bed, "PostgreSQL", [...(await bed.postgres()).flags]),
   };
   const signal = AbortSignal.timeout(totalMs);
   const running = Object.values(deployments).map((deployment) => deployment.run(signal));
