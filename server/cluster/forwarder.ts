@@ -12,7 +12,7 @@ import {
   type Transport,
   type TransportEvents,
 } from "../../client/typescript/transport/transport.ts";
-import { isGob } from "../api/compat/original.ts";
+import { isGob } from "../api/compat/gob.ts";
 import type { DescriptorBudget } from "../net/descriptor_budget.ts";
 import { LOCAL_PATHS, ORIGINAL_PATH } from "../net/http.ts";
 import { writeAll } from "../runtime/write_all.ts";

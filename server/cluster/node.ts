@@ -19,7 +19,7 @@
  */
 import { createSecureContext, type SecureContext } from "node:tls";
 import type { Transport, TransportEvents } from "../../client/typescript/transport/transport.ts";
-import { isGob } from "../api/compat/original.ts";
+import { isGob } from "../api/compat/gob.ts";
 import { ACTIVE_UNPROTECTED } from "../api/compat/original_proxied.ts";
 import { silenceTimeout } from "../api/native.ts";
 import { WAIT_SLACK_MS } from "../api/protocol_handler.ts";

@@ -7,7 +7,7 @@
  */
 import { Buffer } from "node:buffer";
 import { LineFrames } from "../../client/protocol/frames.ts";
-import { GobDecoder, GobEncoder, isGob } from "../api/compat/original.ts";
+import { GobDecoder, GobEncoder, isGob } from "../api/compat/gob.ts";
 import { CLOSE, type ProtocolHandler, type Protocols } from "../api/protocol_handler.ts";
 import type { Connections } from "./connections.ts";
 import { FramedConnection } from "./framed_connection.ts";

@@ -8,7 +8,7 @@
  * @module
  */
 import { Buffer } from "node:buffer";
-import { GobEncoder, readGobRequest } from "../api/compat/original.ts";
+import { GobEncoder, readGobRequest } from "../api/compat/gob.ts";
 import { CLOSE, type CloseCode, type HandlerFactory, type ProtocolHandler } from "../api/protocol_handler.ts";
 import { RELAY_DESCRIPTORS } from "../runtime/limits.ts";
 import { within } from "../runtime/within.ts";

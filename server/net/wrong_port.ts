@@ -7,7 +7,7 @@
 import type { Fault } from "../../client/protocol/codes.ts";
 import { isPlainTextApi } from "../api/compat/double_dutch.ts";
 import { errorLine, NO_NONCE } from "../api/compat/godistlock.ts";
-import { gobRefusal, isGob } from "../api/compat/original.ts";
+import { gobRefusal, isGob } from "../api/compat/gob.ts";
 
 /** The content type of a TLS handshake record (RFC 8446 section 5.1). */
 export const TLS_HANDSHAKE = 0x16;

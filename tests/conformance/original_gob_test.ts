@@ -3,7 +3,7 @@
 import { deepEqual, equal } from "node:assert/strict";
 import { Libc } from "../../ffi/libc.ts";
 import { readActive } from "../../server/store/directory/local/active.ts";
-import { GobDecoder, GobEncoder } from "../../server/api/compat/original.ts";
+import { GobDecoder, GobEncoder } from "../../server/api/compat/gob.ts";
 import { startDaemon } from "../support/daemon/daemon.ts";
 import { eventually, within } from "../support/eventually.ts";
 import { OPCODE, RawWebSocket, webSocketBytes } from "../support/daemon/raw_web_socket.ts";

@@ -4,7 +4,7 @@ import { deepEqual, equal } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { joinBytes, readVectors } from "../../conformance/vectors.ts";
 import { LinePeer } from "../../conformance/scenario.ts";
-import { GobEncoder } from "../../../server/api/compat/original.ts";
+import { GobEncoder } from "../../../server/api/compat/gob.ts";
 import { type DaemonAddress, startDaemonProcess, temporaryDirectory } from "../../support/daemon/daemon.ts";
 import { eventually } from "../../support/eventually.ts";
 import { RawWebSocket } from "../../support/daemon/raw_web_socket.ts";
