@@ -428,20 +428,17 @@ export class Service {
     };
   }
 
-  /** Serves a client, or a standby's proxy, until its connection is closed. Never rejects. */
-  async serve(kind: "tcp" | "http" | "proxy", socket: Socket): Promise<void> {
+  /** Serves a client until its connection is closed. Never rejects. */
+  async serve(kind: "tcp" | "http", socket: Socket): Promise<void> {
     if (this.#state.name === "closed" || (kind === "http" && !this.#http)) return closeQuietly(socket);
     if (kind === "http") return await this.#http!.serve(socket);
     const httpPort = this.#context.addresses()?.http?.port;
-    // A proxy sends lines of JSON, like a native client.
-    const protocols = kind === "proxy" ? { ...this.#protocols, native: this.#proxied } : this.#protocols;
-    await new TcpConnection(socket, { connections: this.connections, protocols, httpPort }).serve();
+    await new TcpConnection(socket, { connections: this.connections, protocols: this.#protocols, httpPort }).serve();
   }
 
-  /** Connects one of this daemon's own proxies, whose client is at `peer`. */
+  /** Connects a proxy of this daemon or of a standby, whose client is at `peer`. */
   joinProxy(peer: string, events: TransportEvents): Transport {
-    // The client's own connection already yields to the event loop.
-    return connectInProcess(this.connections, this.#proxied, events, { peer, shouldYield: () => false });
+    return connectInProcess(this.connections, this.#proxied, events, { peer, isQueued: true });
   }
 
   readonly #proxied: HandlerFactory = (channel) => new ProxiedHandler(this.#sessions, channel);

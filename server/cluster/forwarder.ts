@@ -31,6 +31,7 @@ import type { Log } from "../runtime/log.ts";
 import { randomString } from "../runtime/random_string.ts";
 import type { ActiveDaemon } from "../store/election.ts";
 import { dial } from "./dial.ts";
+import { Multiplexer } from "./multiplexer.ts";
 import {
   type ActiveStatus,
   type CallNotice,
@@ -44,6 +45,7 @@ import {
   writeJson,
   writeLongJson,
   writeMessage,
+  writeMessages,
 } from "./wire.ts";
 
 const LINK_ID_BYTES = 12;
@@ -87,6 +89,8 @@ export class Forwarder {
   readonly #tunnels = new Set<Tunnel>();
   /** The connections of the calls that are being served. */
   readonly #calls = new Set<Socket>();
+  /** The proxies' shared connection or, with link version 1, their own. */
+  #multiplexer: Multiplexer | undefined;
   readonly #proxySockets = new Set<Socket>();
   readonly #timer: ReturnType<typeof setInterval>;
   readonly #closed = new AbortController();
@@ -111,7 +115,7 @@ export class Forwarder {
   }
 
   get connectionCount(): number {
-    return this.#tunnels.size + this.#proxySockets.size;
+    return this.#tunnels.size + this.#proxySockets.size + (this.#multiplexer?.size ?? 0);
   }
 
   /** Resolves when the HTTP requests that are pending now have been responded to, or have failed. */
@@ -154,6 +158,17 @@ export class Forwarder {
 
   /** Opens a connection to the active daemon for a proxy. Any failure is reported as its end. */
   connectProxy(peer: string, events: TransportEvents): Transport {
+    if (this.active.link === 1) return this.#connectProxyAlone(peer, events);
+    if (this.#multiplexer?.isClosed !== false) {
+      const socket = this.#dial({ key: this.active.key, link: this.#id, kind: "proxies" }, CONNECT_TIMEOUT_MS)
+        .catch((error) => void this.#logUnreachable(error));
+      this.#multiplexer = new Multiplexer({ socket, write: writeMessages });
+      this.#multiplexer.ended.catch((error) => this.#logUnexpected(error));
+    }
+    return this.#multiplexer.open(peer, events);
+  }
+
+  #connectProxyAlone(peer: string, events: TransportEvents): Transport {
     const connecting = this.connect("proxy", peer, CONNECT_TIMEOUT_MS);
     void connecting.then((socket) => socket && this.#readLines(socket, events))
       .then(() => events.onClose(undefined));
@@ -178,9 +193,7 @@ export class Forwarder {
         for (const line of lines.push(buffer.subarray(0, count))) events.onMessage(line);
       }
     } catch (error) {
-      if (!isDisconnect(error)) {
-        this.#options.log.warn("connection.failed", { peer: this.active.host, error });
-      }
+      this.#logUnexpected(error);
     }
     this.#proxySockets.delete(socket);
     closeQuietly(socket);
@@ -205,6 +218,7 @@ export class Forwarder {
   #disconnect(): void {
     if (this.#link) closeQuietly(this.#link);
     for (const tunnel of this.#tunnels) tunnel.destroy();
+    this.#multiplexer?.close();
     for (const socket of [...this.#calls, ...this.#proxySockets]) closeQuietly(socket);
   }
 
@@ -253,7 +267,7 @@ export class Forwarder {
 
   /** Serves a call from the active daemon. Never rejects. */
   async #serveCall({ call }: CallNotice): Promise<void> {
-    const { active: { key, host }, methods, log } = this.#options;
+    const { active: { key }, methods } = this.#options;
     try {
       const socket = await this.#dial({ key, link: this.#id, kind: "call", call }, CONNECT_TIMEOUT_MS);
       using cleanup = new DisposableStack();
@@ -262,8 +276,12 @@ export class Forwarder {
       const { method, params } = await new MessageReader(socket).nextLongJson<CallRequest>();
       await writeLongJson(socket, { result: await methods[method]?.(params as never) });
     } catch (error) {
-      if (!isDisconnect(error)) log.warn("connection.failed", { peer: host, error });
+      this.#logUnexpected(error);
     }
+  }
+
+  #logUnexpected(error: unknown): void {
+    if (!isDisconnect(error)) this.#options.log.warn("connection.failed", { peer: this.active.host, error });
   }
 
   #dial(hello: Hello, timeoutMs: number): Promise<Socket> {

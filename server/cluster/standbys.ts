@@ -15,6 +15,7 @@ import { writeAll } from "../runtime/write_all.ts";
 import type { Service } from "../service.ts";
 import type { Forwarding, Standby } from "../session/session.ts";
 import type { Term } from "../store/election.ts";
+import { Multiplexer } from "./multiplexer.ts";
 import {
   ACCEPTED,
   type ActiveStatus,
@@ -64,6 +65,7 @@ export class Standbys {
   readonly #options: StandbysOptions;
   readonly #links = new Map<string, StandbyLink>();
   readonly #calls = new Map<number, PendingCall>();
+  readonly #multiplexers = new Set<Multiplexer>();
   #lastCall = 0;
   readonly #timer: ReturnType<typeof setInterval>;
   #service: Service | undefined;
@@ -128,15 +130,28 @@ export class Standbys {
       } else if (hello.kind === "client") {
         if (this.#service) return await this.#serveClient(hello, socket, this.#service);
       } else {
-        const link = this.#links.get(hello.link);
-        if (link && this.#service) {
-          return await this.#service.serve(hello.kind, new ForwardedSocket(socket, reader, link, hello.peer));
+        const [link, service] = [this.#links.get(hello.link), this.#service];
+        if (link && service && hello.kind === "proxies") {
+          return await this.#serveProxies(new ForwardedSocket(socket, reader, link, ""), service);
+        }
+        if (link && service && (hello.kind === "tcp" || hello.kind === "http")) {
+          return await service.serve(hello.kind, new ForwardedSocket(socket, reader, link, hello.peer));
         }
       }
     } catch (error) {
       if (!isDisconnect(error) && !(error instanceof SyntaxError)) log.warn("connection.failed", { error });
     }
     closeQuietly(socket);
+  }
+
+  async #serveProxies(socket: Socket, service: Service): Promise<void> {
+    const multiplexer = new Multiplexer({
+      socket: Promise.resolve(socket),
+      write: writeAll,
+      accept: (peer, events) => service.joinProxy(peer, events),
+    });
+    this.#multiplexers.add(multiplexer);
+    await multiplexer.ended.finally(() => this.#multiplexers.delete(multiplexer));
   }
 
   /** Serves a client of `openDirectory`. */
@@ -192,6 +207,7 @@ export class Standbys {
     this.#isClosed = true;
     clearInterval(this.#timer);
     for (const { socket } of this.#links.values()) closeQuietly(socket);
+    for (const multiplexer of this.#multiplexers) multiplexer.close();
     for (const { resolve } of this.#calls.values()) resolve(undefined);
   }
 

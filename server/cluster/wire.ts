@@ -8,7 +8,7 @@
  * - On the link, both sides send their status as JSON messages, several times a second.
  * - For a client, the standby sends the client's bytes as messages, and an empty message when the client has
  *   disconnected. A connection that ends without one has failed on the way. Responses are sent unframed.
- * - A proxy (`proxy.ts`) has such a connection too, on which it sends its own messages instead.
+ * - All proxies (`proxy.ts`) share one such connection (`multiplexer.ts`). With link version 1, each has its own.
  * - To call a standby, the active daemon sends a {@link CallNotice} on the link. The standby then opens a
  *   connection for the request and its result, so that a large result cannot delay the link's heartbeats.
  * - On PostgreSQL, a hello can carry a {@link PeerReport}, also after the term has ended. The response is the
@@ -42,6 +42,7 @@ export type PortKind = "tcp" | "http";
  */
 export type Hello =
   | Credentials & { readonly kind: "link"; readonly name: string; readonly daemon: string }
+  | Credentials & { readonly kind: "proxies" }
   | Credentials & { readonly kind: "call"; readonly call: number }
   | Credentials & { readonly kind: PortKind | "proxy"; readonly peer: string }
   | Pick<Credentials, "key"> & { readonly kind: "report"; readonly report: PeerReport }
@@ -108,11 +109,15 @@ export function encodeJson(message: Message): Buffer {
 
 /** Writes JSON of any length as a series of messages, followed by an empty one. */
 export async function writeLongJson(socket: Socket, value: unknown): Promise<void> {
-  const bytes = Buffer.from(JSON.stringify(value));
+  await writeMessages(socket, Buffer.from(JSON.stringify(value)));
+  await writeMessage(socket, Buffer.alloc(0));
+}
+
+/** Writes bytes of any length as a series of messages. */
+export async function writeMessages(socket: Socket, bytes: Buffer): Promise<void> {
   for (let start = 0; start < bytes.length; start += READ_BYTES) {
     await writeMessage(socket, bytes.subarray(start, start + READ_BYTES));
   }
-  await writeMessage(socket, Buffer.alloc(0));
 }
 
 export function writeMessage(socket: Socket, body: Buffer): Promise<void> {

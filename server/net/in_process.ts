@@ -1,5 +1,5 @@
 /**
- * An in-memory connection between a client and a daemon in the same process.
+ * An in-memory connection to a daemon, for a client in the same process or for a proxy.
  *
  * ```text
  *   OPEN ──▶ CLOSING ──▶ CLOSED
@@ -23,12 +23,14 @@ import { SYSTEM_CLOCK } from "../runtime/clock.ts";
 import {
   type Channel,
   type CloseCode,
+  type Delivery,
   type HandlerFactory,
   type ProtocolHandler,
   RESPONSE_TIMEOUT_MS,
 } from "../api/protocol_handler.ts";
 import type { Connection, Connections } from "./connections.ts";
 import { Liveness } from "./liveness.ts";
+import type { Output } from "./output_gate.ts";
 
 /** How long to serve the client before yielding to the event loop. */
 const BUSY_MS_MAX = 25;
@@ -38,15 +40,15 @@ const yieldToEventLoop = setImmediate;
 /**
  * Connects a client in this process; `events` receives the daemon's frames. `shouldYield` is called before
  * each batch of requests, with the time since the connection last yielded to the event loop. `peer` is the
- * address that the connection limits apply to.
+ * address that the connection limits apply to. With `isQueued`, requests take turns with those of the sockets.
  */
 export function connectInProcess(
   connections: Connections,
   createHandler: HandlerFactory,
   events: TransportEvents,
-  { shouldYield = (busyMs: number): boolean => busyMs > BUSY_MS_MAX, peer = "this process" } = {},
+  { shouldYield = (busyMs: number): boolean => busyMs > BUSY_MS_MAX, peer = "this process", isQueued = false } = {},
 ): Transport {
-  const connection = new InProcessConnection(connections, createHandler, events, shouldYield, peer);
+  const connection = new InProcessConnection(connections, createHandler, events, isQueued ? undefined : shouldYield, peer);
   return { send: (text) => connection.enqueue(text), close: () => connection.disconnect() };
 }
 
@@ -57,9 +59,13 @@ class InProcessConnection implements Connection, Channel {
   readonly descriptors = 0;
   readonly #connections: Connections;
   readonly #events: TransportEvents;
-  readonly #shouldYield: (busyMs: number) => boolean;
+  /** Undefined if the scheduler decides when to yield. */
+  readonly #shouldYield: ((busyMs: number) => boolean) | undefined;
   #inbox: string[] = [];
   #outbox: string[] = [];
+  /** When to give up on the outbox at the gate, and whether it has only pongs. */
+  #dueMs = Infinity;
+  #isPong = true;
   #yieldedAtMs = SYSTEM_CLOCK.now();
   #state: "open" | "closing" | "closed" = "open";
 
@@ -67,7 +73,7 @@ class InProcessConnection implements Connection, Channel {
     connections: Connections,
     createHandler: HandlerFactory,
     events: TransportEvents,
-    shouldYield: (busyMs: number) => boolean,
+    shouldYield: ((busyMs: number) => boolean) | undefined,
     readonly peer: string,
   ) {
     this.#connections = connections;
@@ -85,9 +91,7 @@ class InProcessConnection implements Connection, Channel {
   /** Queues a frame from the client. */
   enqueue(frame: string): void {
     if (this.#state !== "open") return;
-    if (this.#inbox.length === 0) {
-      void this.#yieldIfBusy().then(() => this.#connections.batch(() => this.#receive()));
-    }
+    if (this.#inbox.length === 0) void this.#receiveSoon();
     this.#inbox.push(frame);
   }
 
@@ -96,8 +100,11 @@ class InProcessConnection implements Connection, Channel {
     void Promise.resolve().then(() => this.#connections.batch(() => this.destroy()));
   }
 
-  send(frame: string): void {
+  send(frame: string, delivery?: Delivery): void {
     if (this.#state !== "open") return;
+    const dueMs = delivery?.dueMs ?? this.#connections.clock.now() + RESPONSE_TIMEOUT_MS;
+    this.#dueMs = Math.min(this.#dueMs, dueMs);
+    this.#isPong &&= delivery?.isPong === true;
     if (this.#outbox.length === 0) this.#connections.requestFlush(this);
     this.#outbox.push(frame);
   }
@@ -131,7 +138,9 @@ class InProcessConnection implements Connection, Channel {
       void Promise.resolve().then(() => {
         for (const frame of written) this.#events.onMessage(frame);
       });
-    if (written.length > 0) this.#afterConfirmation(deliver, () => this.destroy());
+    const output = { dueMs: this.#dueMs, isPong: this.#isPong, deliver, giveUp: () => this.destroy() };
+    [this.#dueMs, this.#isPong] = [Infinity, true];
+    if (written.length > 0) this.#hold(output);
     if (this.#state === "closing") this.#end();
   }
 
@@ -144,10 +153,14 @@ class InProcessConnection implements Connection, Channel {
    * Yields to the event loop periodically. Otherwise a client in a tight loop would run on microtasks alone
    * and starve all timers, including those that renew its locks.
    */
-  async #yieldIfBusy(): Promise<void> {
-    if (!this.#shouldYield(SYSTEM_CLOCK.now() - this.#yieldedAtMs)) return;
-    await yieldToEventLoop();
-    this.#yieldedAtMs = SYSTEM_CLOCK.now();
+  async #receiveSoon(): Promise<void> {
+    await undefined;
+    if (!this.#shouldYield) return void this.#connections.schedule(() => this.#receive());
+    if (this.#shouldYield(SYSTEM_CLOCK.now() - this.#yieldedAtMs)) {
+      await yieldToEventLoop();
+      this.#yieldedAtMs = SYSTEM_CLOCK.now();
+    }
+    this.#connections.batch(() => this.#receive());
   }
 
   #receive(): void {
@@ -174,12 +187,12 @@ class InProcessConnection implements Connection, Channel {
         this.#connections.batch(() => this.#connections.remove(this));
         this.#events.onClose(undefined);
       });
-    this.#afterConfirmation(notify, notify);
+    this.#hold({ dueMs: this.#connections.clock.now() + RESPONSE_TIMEOUT_MS, deliver: notify, giveUp: notify });
   }
 
-  #afterConfirmation(deliver: () => void, giveUp: () => void): void {
-    const { outputGate, clock } = this.#connections;
-    if (outputGate) outputGate.hold({ dueMs: clock.now() + RESPONSE_TIMEOUT_MS, deliver, giveUp });
-    else deliver();
+  #hold(output: Output): void {
+    const { outputGate } = this.#connections;
+    if (outputGate) outputGate.hold(output);
+    else output.deliver();
   }
 }

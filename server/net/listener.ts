@@ -15,6 +15,11 @@ import { wrongPortResponse } from "./wrong_port.ts";
 const ACCEPT_BACKOFF_MS = 10;
 /** The accept loop yields after this many connections, so a reconnect storm does not stall other clients. */
 const ACCEPTS_PER_POLL = 16;
+/**
+ * How many connections join the fair queue in one of its rounds. With fewer, the last clients of a burst would
+ * wait in the kernel until the first ones had nothing left to send.
+ */
+const ACCEPTS_PER_ROUND = 1_024;
 /** Length of the accept queue. The kernel lowers it to `somaxconn`, see listen(2). */
 export const BACKLOG = 65_535;
 
@@ -55,11 +60,9 @@ export class Listener {
   async serve(connections: Connections, handle: (socket: Socket) => Promise<void>): Promise<void> {
     const handlers = new Set<Promise<unknown>>();
     for (let accepts = 1; this.#isOpen; accepts++) {
-      if (accepts % ACCEPTS_PER_POLL === 0) {
-        await connections.scheduler.nextPoll();
-        // Backpressure: otherwise new connections could fill the fair queue faster than it drains.
-        await connections.scheduler.run(() => {});
-      }
+      if (accepts % ACCEPTS_PER_POLL === 0) await connections.scheduler.nextPoll();
+      // Backpressure: otherwise new connections could fill the fair queue faster than it drains.
+      if (accepts % ACCEPTS_PER_ROUND === 0) await connections.scheduler.run(() => {});
       try {
         const socket = this.#prepare(await this.#listener.accept(), connections);
         const handler: Promise<unknown> = handle(socket).then(() => handlers.delete(handler));

@@ -3,6 +3,7 @@
  *
  * @module
  */
+import { Buffer } from "node:buffer";
 import type { FrameFault } from "../../../client/protocol/frames.ts";
 import { badRequest, NO_REQUEST, type OriginalOutcome, type OriginalRequest } from "./original.ts";
 
@@ -12,7 +13,7 @@ const MESSAGE_BYTES_MAX = 4_096;
 const LONG_NUMBER = 0xf8;
 /** Encodes type id -64, the first type definition in recent Go releases. Go 1.19 starts at 65. */
 const FIRST_DEFINITION = 0x7f;
-const ENCODER = new TextEncoder();
+const NO_BYTES = new Uint8Array(0);
 const DECODER = new TextDecoder("utf-8", { ignoreBOM: true });
 
 /** Ids of gob's built-in types, and of the two types that our responses define. */
@@ -48,7 +49,7 @@ export function isGob(second: number | undefined): boolean {
  * Source: https://pkg.go.dev/encoding/gob, "Encoding Details".
  */
 export class GobDecoder {
-  #unread = new Uint8Array(0);
+  #unread: Uint8Array = NO_BYTES;
   /** The type id that the peer assigned to its request struct. */
   #type: number | undefined;
   /** The error that stopped decoding. */
@@ -62,9 +63,7 @@ export class GobDecoder {
   /** Adds input and returns the requests that are now complete, as JSON. */
   push(bytes: Uint8Array): readonly string[] {
     const requests: string[] = [];
-    let unread = new Uint8Array(this.#unread.length + bytes.length);
-    unread.set(this.#unread);
-    unread.set(bytes, this.#unread.length);
+    let unread: Uint8Array = this.#unread.length === 0 ? bytes : Buffer.concat([this.#unread, bytes]);
     while (this.fault === undefined) {
       const reader = new GobReader(unread);
       const length = reader.number();
@@ -76,14 +75,15 @@ export class GobDecoder {
       if (request) requests.push(JSON.stringify(request));
       unread = unread.subarray(end);
     }
-    this.#unread = unread;
+    // A copy, because the caller reuses its buffer.
+    this.#unread = unread.length === 0 ? NO_BYTES : new Uint8Array(unread);
     return requests;
   }
 
   #read(message: Uint8Array): OriginalRequest | undefined {
     const reader = new GobReader(message);
     const id = reader.signedNumber();
-    if (id < 0 && bytesEqual(message, definition(-id, "LockRequest", REQUEST_FIELDS))) {
+    if (id < 0 && bytesEqual(message, requestDefinition(-id))) {
       this.#type = -id;
       return undefined;
     }
@@ -97,6 +97,14 @@ export class GobDecoder {
   }
 }
 
+/** The clients of one program all choose the same id, and encoding its definition costs more than a request. */
+let lastDefinition = { id: NaN, bytes: [] as Bytes };
+
+function requestDefinition(id: number): Bytes {
+  if (lastDefinition.id !== id) lastDefinition = { id, bytes: definition(id, "LockRequest", REQUEST_FIELDS) };
+  return lastDefinition.bytes;
+}
+
 /** Decodes a WebSocket frame. Returns undefined unless it is a gob stream with exactly one request. */
 export function readGobRequest(stream: Uint8Array): string | undefined {
   if (stream.length > MESSAGE_BYTES_MAX) return undefined;
@@ -106,10 +114,10 @@ export function readGobRequest(stream: Uint8Array): string | undefined {
 }
 
 /** The type definitions that precede the first response on a stream. */
-const DEFINITIONS = [
+const DEFINITIONS = Buffer.from([
   ...message(definition(TYPE.response, "LockResponse", RESPONSE_FIELDS)),
   ...message(definition(TYPE.request, "LockRequest", REQUEST_FIELDS)),
-];
+]);
 
 /** Encodes the responses on one stream as gob. */
 export class GobEncoder {
@@ -117,15 +125,13 @@ export class GobEncoder {
 
   /** Converts a JSON response to gob. */
   encode(frame: string): Uint8Array {
-    const { Result, Reason, IsLocked, ...request } = JSON.parse(frame) as OriginalRequest & OriginalOutcome;
-    const { VersionMajor, VersionMinor, Command, LockName } = request;
-    const echoed = struct([VersionMajor, VersionMinor, Command, LockName]);
-    const response = message(
-      signedNumber(TYPE.response).concat(struct([echoed, Result, Reason, Number(IsLocked)])),
-    );
-    if (this.#hasDefined) return new Uint8Array(response);
+    const fields = JSON.parse(frame) as OriginalRequest & OriginalOutcome;
+    const echoed = struct([fields.VersionMajor, fields.VersionMinor, fields.Command, fields.LockName]);
+    const outcome = [echoed, fields.Result, fields.Reason, Number(fields.IsLocked)];
+    const response = Buffer.from(message(struct(outcome, signedNumber(TYPE.response))));
+    if (this.#hasDefined) return response;
     this.#hasDefined = true;
-    return new Uint8Array(DEFINITIONS.concat(response));
+    return Buffer.concat([DEFINITIONS, response]);
   }
 }
 
@@ -187,47 +193,53 @@ function readRequest(reader: GobReader): OriginalRequest | undefined {
 }
 
 /** Bytes while they are being encoded. Many small typed arrays would be much slower. */
-type Bytes = readonly number[];
+type Bytes = number[];
 
 function definition(id: number, name: string, fields: readonly Field[]): Bytes {
   const described = (name: string, type: number) => struct([name, signedNumber(type)]);
-  const list = number(fields.length).concat(...fields.map(([field, type]) => described(field, type)));
+  const list = addNumber([], fields.length).concat(...fields.map(([field, type]) => described(field, type)));
   // A struct definition is the third field of gob's `wireType`.
-  return signedNumber(-id).concat(struct([0, 0, struct([described(name, id), list])]));
+  return struct([0, 0, struct([described(name, id), list])], signedNumber(-id));
 }
 
-/** Encodes a struct whose fields are numbers, strings or already encoded values. */
-function struct(fields: readonly (number | string | Bytes)[]): Bytes {
-  let bytes: Bytes = [];
-  let fieldDelta = 1;
+/** Appends a struct to `bytes`. Its fields are numbers, strings or already encoded values. */
+function struct(fields: readonly (number | string | Bytes)[], bytes: Bytes = []): Bytes {
+  let fieldDelta = 0;
   for (const field of fields) {
-    if (field === 0 || field === "") fieldDelta++;
-    else {
-      bytes = bytes.concat(number(fieldDelta), typeof field === "number" ? number(field) : encoded(field));
-      fieldDelta = 1;
-    }
+    fieldDelta++;
+    if (field === 0 || field === "") continue;
+    addNumber(bytes, fieldDelta);
+    fieldDelta = 0;
+    if (typeof field === "number") addNumber(bytes, field);
+    else if (typeof field === "string") message(Buffer.from(field), bytes);
+    else addBytes(bytes, field);
   }
-  return bytes.concat(0);
+  return addNumber(bytes, 0);
 }
 
-function encoded(field: string | Bytes): Bytes {
-  return typeof field === "string" ? message([...ENCODER.encode(field)]) : field;
+/** Appends `body` to `bytes`, with its length before it. */
+function message(body: ArrayLike<number>, bytes: Bytes = []): Bytes {
+  return addBytes(addNumber(bytes, body.length), body);
 }
 
-/** Adds the length prefix. */
-function message(bytes: Bytes): Bytes {
-  return number(bytes.length).concat(bytes);
+function addBytes(bytes: Bytes, more: ArrayLike<number>): Bytes {
+  for (let index = 0; index < more.length; index++) bytes.push(more[index]!);
+  return bytes;
 }
 
-function number(value: number): Bytes {
-  if (value < 0x80) return [value];
-  const bytes: number[] = [];
-  for (let rest = value; rest > 0; rest = Math.floor(rest / 0x100)) bytes.unshift(rest % 0x100);
-  return [0x100 - bytes.length, ...bytes];
+function addNumber(bytes: Bytes, value: number): Bytes {
+  if (value < 0x80) {
+    bytes.push(value);
+    return bytes;
+  }
+  const digits: Bytes = [];
+  for (let rest = value; rest > 0; rest = Math.floor(rest / 0x100)) digits.unshift(rest % 0x100);
+  bytes.push(0x100 - digits.length);
+  return addBytes(bytes, digits);
 }
 
 function signedNumber(value: number): Bytes {
-  return number(value < 0 ? -2 * value - 1 : 2 * value);
+  return addNumber([], value < 0 ? -2 * value - 1 : 2 * value);
 }
 
 function bytesEqual(one: Uint8Array, other: Bytes): boolean {
