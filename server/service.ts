@@ -71,6 +71,7 @@ import { OutputGate } from "./net/output_gate.ts";
 import { randomString } from "./runtime/random_string.ts";
 import { Scheduler } from "./runtime/scheduler.ts";
 import { forEachInSlices } from "./runtime/slices.ts";
+import { TimerLoop } from "./runtime/timer_loop.ts";
 import { within } from "./runtime/within.ts";
 import type { Authenticator } from "./auth/access.ts";
 import { Administration, type Roster } from "./session/administration.ts";
@@ -82,8 +83,6 @@ import type { LockFiles, LockFilesHost } from "./store/directory/lock_files/lock
 import { type RestoredSession, Store } from "./store/store.ts";
 import { storeIdOf } from "./store/store_id.ts";
 
-/** Longest delay of the service's single timer, in milliseconds. */
-const TIMER_MS_MAX = 60_000;
 /** How long shutdown waits for peers to disconnect and for the store to finish pending work. */
 export const STOP_TIMEOUT_MS = 2_000;
 /** Long enough for random session ids to be unique across all daemons. */
@@ -201,6 +200,7 @@ export class Service {
   readonly #opened: OpenedStore;
   readonly #resources: DisposableStack;
   readonly #timers: Timers;
+  readonly #timerLoop: TimerLoop;
   readonly #sessions: Sessions;
   readonly #locks: LockCounters;
   readonly #operations: StoreCounters;
@@ -216,12 +216,6 @@ export class Service {
   #state: State = { name: "starting" };
   #recorder: HistoryRecorder | undefined;
   #http: HttpServer | undefined;
-  #timer: ReturnType<typeof setTimeout> | undefined;
-  #timerDueMs = Infinity;
-  /** Whether the timer is suspended until the event loop has polled for I/O. */
-  #isAwaitingPoll = false;
-  /** The state of the batch that the store can request. "disabled" once the store has closed. */
-  #wakeState: "idle" | "scheduled" | "disabled" = "idle";
 
   private constructor(context: ServiceContext, { opened, timers, operations, resources }: RestoredStore) {
     const { config, clock, limits, log, onBroken } = this.#context = context;
@@ -244,6 +238,7 @@ export class Service {
       audit: throttledAudit(context.audit, resources.use(new Throttle())),
     });
     const batch = this.#batch;
+    this.#timerLoop = new TimerLoop({ clock, timers, poll: context.poll, batch });
     this.gate = new OutputGate({ clock, timers, batch, term: replication });
     this.connections = new Connections({
       clock,
@@ -527,8 +522,7 @@ export class Service {
     await this.#http?.stop();
     this.#batch(() => this.#sessions.drain.disconnect("all"));
     this.#endSpans();
-    clearTimeout(this.#timer);
-    this.#wakeState = "disabled";
+    this.#timerLoop.stop();
     this.#resources.dispose();
   }
 
@@ -543,7 +537,6 @@ export class Service {
 
   /** Completes a finished drain, wakes the journal, and arms the single timer for the next deadline. */
   #afterBatch(): void {
-    const { clock } = this.#context;
     const state = this.#state;
     if (state.name === "draining" && this.#sessions.drain.isComplete()) state.drained.resolve();
     const hasTimers = state.name === "serving" || state.name === "draining";
@@ -551,43 +544,12 @@ export class Service {
     else if (this.hasChanges) this.#opened.replication.wake();
     // Leases are served until the pending HTTP requests have finished.
     if (state.name === "finishing") this.#recorder?.catchUp();
-    if (!hasTimers || this.#isAwaitingPoll) return;
-    const dueMs = this.#timers.nextMs();
-    if (dueMs >= this.#timerDueMs) return;
-    clearTimeout(this.#timer);
-    this.#timerDueMs = dueMs;
-    const delayMs = Math.min(Math.max(0, dueMs - clock.now()), TIMER_MS_MAX);
-    this.#timer = setTimeout(() => this.#onTimer(), delayMs);
+    if (hasTimers) this.#timerLoop.arm();
   }
 
-  /**
-   * Runs due work. If more is already due, waits for an I/O poll first, because the runtime would otherwise
-   * run due timers back to back and starve the sockets.
-   */
-  async #onTimer(): Promise<void> {
-    this.#batch(() => this.#tick());
-    if (this.#timerDueMs > this.#context.clock.now()) return;
-    clearTimeout(this.#timer);
-    this.#timerDueMs = Infinity;
-    this.#isAwaitingPoll = true;
-    await this.#context.poll.next();
-    this.#isAwaitingPoll = false;
-    this.#batch(() => {});
-  }
-
-  #tick(): void {
-    this.#timerDueMs = Infinity;
-    this.#timers.run(this.#context.clock.now());
-  }
-
-  /** Schedules a batch for the store's pending work. Multiple calls are coalesced. */
+  /** Schedules a batch for the store's pending work. */
   #wake(): void {
-    if (this.#wakeState !== "idle" || this.#state.name === "starting") return;
-    this.#wakeState = "scheduled";
-    queueMicrotask(() => {
-      this.#wakeState = "idle";
-      this.#batch(() => this.#tick());
-    });
+    if (this.#state.name !== "starting") this.#timerLoop.wake();
   }
 
   /** Starts logging losses and recording the history. Returns the handler for queries, unless it is off. */
