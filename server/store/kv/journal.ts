@@ -17,6 +17,7 @@
  */
 import { Buffer } from "node:buffer";
 import type { Fault } from "../../../client/protocol/codes.ts";
+import { Alarm } from "../../runtime/alarm.ts";
 import { assert } from "../../runtime/assert.ts";
 import type { Clock } from "../../runtime/clock.ts";
 import type { Log } from "../../runtime/log.ts";
@@ -115,6 +116,7 @@ export class KvJournal implements JournalSink {
   #hasRecovery = false;
   /** Ends the current pause of the loop. */
   #resume: (() => void) | undefined;
+  readonly #alarm: Alarm;
   /** Whether the loop is waiting for work. {@link wake} must not shorten a pause between retries. */
   #isIdle = false;
   /** When the last successful transaction, and the last write, were sent. */
@@ -135,6 +137,7 @@ export class KvJournal implements JournalSink {
   constructor(options: KvJournalOptions) {
     const { won: { head, bytes }, clock, calls: { traits } } = this.#options = options;
     this.#sizes = options.sizes ?? { chunkBytesMax: CHUNK_BYTES_MAX, snapshotWeightMin: SNAPSHOT_WEIGHT_MIN };
+    this.#alarm = new Alarm(() => clock.now(), () => this.#resume?.());
     this.#head = head;
     this.#headBytes = bytes;
     this.#acknowledged = traits.hasLinearizableReads ? head : head.acknowledged;
@@ -267,6 +270,7 @@ export class KvJournal implements JournalSink {
 
   #finish(end: TermEnd): void {
     if (!this.#end) this.#state = { end };
+    this.#alarm.stop();
     this.#resume?.();
   }
 
@@ -274,7 +278,7 @@ export class KvJournal implements JournalSink {
     for (;;) {
       if (!this.#isBatchRequested) {
         this.#isIdle = true;
-        await this.#pause(this.#writtenMs + HEARTBEAT_MS - this.#options.clock.now());
+        await this.#pauseUntil(this.#writtenMs + HEARTBEAT_MS);
         this.#isIdle = false;
       }
       if (!this.#end) await this.#commitBatch();
@@ -398,7 +402,7 @@ export class KvJournal implements JournalSink {
         // etcd applies the write that fills it up although it reports an error, so we may find `next` here.
         if (typeof outcome === "object" && outcome.succeeded && !this.#end) {
           this.#host?.gate.releasePongs(mark);
-          await this.#pause(FULL_PAUSE_MS);
+          await this.#pauseUntil(this.#options.clock.now() + FULL_PAUSE_MS);
           continue;
         }
       }
@@ -467,7 +471,7 @@ export class KvJournal implements JournalSink {
       // A timer can fire slightly early by this clock.
       const hasTimedOut = clock.now() - sentMs >= 0.9 * this.#timeoutMs;
       if (hasTimedOut) this.#timeoutMs *= growth;
-      else await this.#pause(RETRY_PAUSE_MS);
+      else await this.#pauseUntil(clock.now() + RETRY_PAUSE_MS);
       if (clock.now() >= this.#confirmedMs + stepDownMs) this.#finish("unconfirmed");
       return "failed";
     } finally {
@@ -475,12 +479,9 @@ export class KvJournal implements JournalSink {
     }
   }
 
-  async #pause(ms: number): Promise<void> {
-    if (this.#end) return;
-    const { promise, resolve } = Promise.withResolvers<void>();
-    const timer = setTimeout(resolve, Math.max(0, ms));
-    this.#resume = resolve;
-    await promise;
-    clearTimeout(timer);
+  #pauseUntil(dueMs: number): Promise<void> | undefined {
+    if (this.#end) return undefined;
+    this.#alarm.set(dueMs);
+    return new Promise((resolve) => this.#resume = resolve);
   }
 }

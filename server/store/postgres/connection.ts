@@ -7,7 +7,7 @@
  */
 import type { Duplex } from "node:stream";
 // @ts-types="./pg.d.ts"
-import { Client, DatabaseError } from "pg";
+import { Client, DatabaseError, type Result } from "pg";
 import { type FaultReason, KvFault } from "../kv/calls.ts";
 import { hostText, openSocket, type PostgresHost, type SocketOptions } from "./socket.ts";
 import { DESCRIBE_SERVER, type ServerRow } from "./statements.ts";
@@ -78,6 +78,11 @@ export class Connection {
     return this.#isClosing || this.#ending.signal.aborted;
   }
 
+  /** Whether all statements reach the same backend, which they need not behind a pooler. */
+  get isDirect(): boolean {
+    return this.#prepared !== undefined;
+  }
+
   /** Logs in, and resolves to a description of the server. Closes the connection on failure. */
   async open(options: ConnectionOptions): Promise<ServerRow> {
     try {
@@ -101,19 +106,23 @@ export class Connection {
     return row!;
   }
 
+  async query<Row>(text: string, values: readonly unknown[] = []): Promise<Row[]> {
+    return (await this.execute<Row>(text, values)).rows;
+  }
+
   /**
    * Resolves once the server is ready for the next statement, which it is only after the commit.
    *
    * If the commit's wait for a synchronous replica is cancelled, the statement succeeds although the replica
    * may never get it. The warning that says so has no code of its own, so any warning is a failure.
    */
-  async query<Row>(text: string, values: readonly unknown[] = []): Promise<Row[]> {
+  async execute<Row>(text: string, values: readonly unknown[]): Promise<Result<Row>> {
     const name = values.length > 0 ? this.#prepared?.getOrInsert(text, `s${this.#prepared.size}`) : undefined;
     this.#warning = undefined;
     this.#isBusy = true;
     try {
-      const { rows } = await this.#client!.query<Row>({ text, values, name });
-      if (this.#warning === undefined) return rows;
+      const result = await this.#client!.query<Row>({ text, values, name });
+      if (this.#warning === undefined) return result;
       throw new KvFault(this.#warning, { ambiguous: true, reason: "unreplicated" });
     } catch (error) {
       throw this.#faultOf(error, true);

@@ -18,6 +18,12 @@ interface ClientConfig {
   readonly options: string | undefined;
 }
 
+export interface Result<Row> {
+  readonly rows: Row[];
+  /** How many rows the statement has returned or changed. */
+  readonly rowCount: number | null;
+}
+
 export class Client {
   constructor(config: ClientConfig);
   connect(): Promise<void>;
@@ -26,7 +32,7 @@ export class Client {
   /** With a `name`, the statement is prepared once. Without `values`, `text` may have several statements. */
   query<Row>(
     query: { text: string; values: readonly unknown[]; name: string | undefined },
-  ): Promise<{ readonly rows: Row[] }>;
+  ): Promise<Result<Row>>;
   end(): Promise<void>;
   on(event: "error", listener: (error: Error) => void): void;
   on(event: "notice", listener: (notice: { readonly code?: string; readonly message: string }) => void): void;

@@ -3,6 +3,7 @@
  *
  * @module
  */
+import { Alarm } from "../../runtime/alarm.ts";
 import { assert } from "../../runtime/assert.ts";
 import {
   type DatabaseIdentity,
@@ -17,6 +18,7 @@ import {
   type Transaction,
 } from "../kv/calls.ts";
 import { decodeValue, type Head } from "../kv/keys.ts";
+import { Appender } from "./appender.ts";
 import { sqlStateOf } from "./connection.ts";
 import { type Link, Primary, type PrimaryOptions, UNAVAILABLE_FUNCTION } from "./primary.ts";
 import { hostText } from "./socket.ts";
@@ -47,6 +49,16 @@ export interface PostgresState {
   readonly head: Head | undefined;
 }
 
+/** A call that has not finished. Its caller may already have been told of a timeout. */
+interface Call {
+  readonly work: (link: Link) => Promise<unknown>;
+  readonly result: PromiseWithResolvers<unknown>;
+  readonly timeoutMs: number;
+  /** Infinity once the call has timed out. */
+  dueMs: number;
+  link: Link | undefined;
+}
+
 /** Implements {@link KvCalls} against a real server. It creates the table when a call finds it missing. */
 export class PostgresCalls implements KvCalls, Disposable {
   readonly traits: KvTraits;
@@ -54,8 +66,11 @@ export class PostgresCalls implements KvCalls, Disposable {
   readonly #options: PostgresOptions;
   readonly #primary: Primary;
   readonly #table: Table;
-  /** Resolves when the last call no longer needs the connection. */
-  #queue: Promise<unknown> = Promise.resolve();
+  #appender: Appender | undefined;
+  /** The first call has the connection, and the others wait for it. */
+  readonly #calls: Call[] = [];
+  /** Rings when the first of their timeouts expires. */
+  readonly #alarm = new Alarm(() => performance.now(), () => this.#timeOut());
 
   constructor(options: PostgresOptions) {
     this.traits = { ...POSTGRES, hasLosslessFailover: options.hasLosslessFailover };
@@ -76,10 +91,12 @@ export class PostgresCalls implements KvCalls, Disposable {
 
   /** Supports the journal's transactions: at most one comparison and one delete, and only gets otherwise. */
   transact(transaction: Transaction, timeoutMs = this.#options.callMs): Promise<Outcome> {
-    return this.#callTable(
-      timeoutMs,
-      (link, statements) => transactOn(link, statements, transaction, timeoutMs),
-    );
+    return this.#callTable(timeoutMs, async (link, statements) => {
+      if (this.#appender?.connection !== link.connection) this.#appender = new Appender(link.connection, statements);
+      const appender = this.#appender;
+      return await appender.tryAppend(transaction, timeoutMs) ??
+        appender.learnFrom(await transactOn(link, statements, transaction, timeoutMs));
+    });
   }
 
   list({ key, end, limit }: PageQuery): Promise<Page> {
@@ -132,10 +149,12 @@ export class PostgresCalls implements KvCalls, Disposable {
 
   disconnect(): void {
     this.#primary.disconnect();
+    this.#setAlarm();
   }
 
   close(): void {
     this.#primary.close();
+    this.#setAlarm();
   }
 
   [Symbol.dispose](): void {
@@ -154,32 +173,44 @@ export class PostgresCalls implements KvCalls, Disposable {
 
   /** Runs `work` after all earlier calls. The timeout includes the wait for them, and for a connection. */
   #call<T>(timeoutMs: number, work: (link: Link) => Promise<T>): Promise<T> {
-    const { promise, resolve, reject } = Promise.withResolvers<T>();
-    let link: Link | undefined;
-    let hasTimedOut = false;
-    const timer = setTimeout(() => {
-      hasTimedOut = true;
-      const text = `no response within ${Math.round(timeoutMs)} ms`;
-      // The server may be gone, or deposed. Closing the connection fails the statement.
-      if (link) return link.connection.close(text);
+    const result = Promise.withResolvers<unknown>();
+    this.#calls.push({ work, result, timeoutMs, dueMs: performance.now() + timeoutMs, link: undefined });
+    this.#setAlarm();
+    if (this.#calls.length === 1) void this.#runCalls();
+    return result.promise as Promise<T>;
+  }
+
+  async #runCalls(): Promise<void> {
+    for (let call = this.#calls[0]; call; call = this.#calls[0]) {
+      try {
+        const link = call.dueMs < Infinity ? await this.#primary.connect() : undefined;
+        if (link && call.dueMs < Infinity) call.result.resolve(await call.work(call.link = link));
+      } catch (error) {
+        // The server may have been demoted or deposed. It then refuses writes, or keeps them waiting for a
+        // replica, but leaves the connection open, although its address may lead to the new primary by now.
+        call.link?.connection.close();
+        call.result.reject(error);
+      }
+      this.#calls.shift();
+      this.#setAlarm();
+    }
+  }
+
+  #setAlarm(): void {
+    if (this.#calls.length === 0 && !this.#primary.isConnected) this.#alarm.stop();
+    else this.#alarm.set(this.#calls.reduce((first, { dueMs }) => Math.min(first, dueMs), Infinity));
+  }
+
+  #timeOut(): void {
+    for (const call of this.#calls.filter(({ dueMs }) => dueMs <= performance.now())) {
+      call.dueMs = Infinity;
+      const text = `no response within ${Math.round(call.timeoutMs)} ms`;
       const hosts = this.#options.hosts.map(hostText).join(", ");
-      reject(new KvFault(`PostgreSQL at ${hosts}: ${text}`, { ambiguous: false, reason: "failed" }));
-    }, timeoutMs);
-    const run = async () => {
-      if (hasTimedOut) return;
-      const connected = await this.#primary.connect();
-      if (hasTimedOut) return;
-      link = connected;
-      resolve(await work(link));
-    };
-    const fail = (error: unknown) => {
-      // The server may have been demoted or deposed. It then refuses writes, or keeps them waiting for a
-      // replica, but leaves the connection open, although its address may lead to the new primary by now.
-      link?.connection.close();
-      reject(error);
-    };
-    this.#queue = this.#queue.then(run).catch(fail).finally(() => clearTimeout(timer));
-    return promise;
+      // The server may be gone, or deposed. Closing the connection fails the statement.
+      if (call.link) call.link.connection.close(text);
+      else call.result.reject(new KvFault(`PostgreSQL at ${hosts}: ${text}`, { ambiguous: false, reason: "failed" }));
+    }
+    this.#setAlarm();
   }
 }
 

@@ -55,12 +55,16 @@ export class Primary {
     this.#options = options;
   }
 
+  get isConnected(): boolean {
+    return this.#link?.connection.isClosed === false;
+  }
+
   /**
    * Resolves to the current link, or to a new one. Rejects with a KvFault. Callers share one attempt, which
    * outlasts their timeouts, so that they neither pile up connections nor keep a slow login from finishing.
    */
   connect(): Promise<Link> {
-    if (this.#link && !this.#link.connection.isClosed) return Promise.resolve(this.#link);
+    if (this.isConnected) return Promise.resolve(this.#link!);
     return this.#connecting ??= this.#findPrimary().finally(() => this.#connecting = undefined);
   }
 

@@ -1,6 +1,6 @@
 /**
- * All SQL of the store. Each statement is a transaction of its own and needs no session state, so a frozen
- * daemon holds no row lock, and a pooler may send each statement to another backend.
+ * All SQL of the store. Each statement is a transaction of its own, so a frozen daemon holds no row lock. Only
+ * `append` needs session state, so a pooler may send each of the others to another backend.
  *
  * Source: PostgreSQL manual, "Transaction Isolation" and "Synchronous Replication".
  *
@@ -19,12 +19,29 @@ export interface TableStatements {
   readonly create: string;
   /** Each value that is put has its own parameter, because the driver would send an array as hex text. */
   transact(putCount: number): string;
+  /**
+   * Replaces the head and adds one chunk, at half the cost of the function. It changes no row unless the head,
+   * the table and the timeline are the expected ones. The session needs {@link PREPARE_SESSION}.
+   */
+  append(identity: { readonly tableOid: number; readonly timeline: number | undefined }): string;
   readonly list: string;
   readonly readState: string;
   readonly endStalledWriters: string;
   /** The names are quoted for SQL. */
   readonly listOtherGrantees: string;
 }
+
+const TIMELINE = "('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint";
+
+/**
+ * Gives a session the settings that the function makes for each call. `$1` is the lock timeout. Without JIT
+ * off, the penalty on sequential scans would make the server compile our queries of its catalog.
+ */
+export const PREPARE_SESSION = `
+select set_config('lock_timeout', $1, false), set_config('client_min_messages', 'warning', false),
+  set_config('enable_seqscan', 'off', false), set_config('jit', 'off', false),
+  set_config('synchronous_commit',
+    case current_setting('synchronous_commit') when 'remote_apply' then 'remote_apply' else 'on' end, false)`;
 
 export function statementsFor({ schema, path, table_name }: Schema): TableStatements {
   const table = `${schema}.distrilock`;
@@ -40,6 +57,13 @@ export function statementsFor({ schema, path, table_name }: Schema): TableStatem
       const rest = `, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, array[${values.join(", ")}]::bytea[]`;
       return `select * from ${call(rest)}`;
     },
+    append: ({ tableOid, timeline }) => `
+with head as (
+  update ${table} set value = $2 where key = 'head' and value = $1 and tableoid = ${tableOid}
+    ${timeline === undefined ? "" : `and ${TIMELINE} = ${timeline}`}
+  returning 1
+)
+insert into ${table} select $3, $4 from head on conflict (key) do update set value = excluded.value`,
     list: listStatement(call(""), table),
     readState: stateStatement(call(", $2, then_keys => array[$3]"), oid),
     endStalledWriters: blockersStatement(oid),
@@ -162,7 +186,7 @@ begin
     split_part(pg_relation_filepath('distrilock'), '/', -2), 'distrilock'::regclass::oid);
   -- pg_control_checkpoint() would show the previous timeline for some time after a promotion.
   if has_timeline then
-    timeline := ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint;
+    timeline := ${TIMELINE};
   end if;
 
   succeeded := expected_cluster_id is null or
