@@ -192,6 +192,8 @@ class Session:
         self._pause = (-math.inf, 0.0)  # when the thread was last found to be overdue, and by how many seconds
         self.resumes = 0  # how often the session was resumed, after which requests are sent again
         self._silent_at = math.inf  # when to give up on the connection, unless the server sends something
+        self._early_release: Optional[bool] = None  # sent with each resume, if the first server accepted it [P-200]
+        self._ping_delay = 0.0  # how much longer a background ping can take, or 0 if there are none [P-201]
         self._bye = Request("bye", {})
         self._stop_by = math.inf  # once the session is closing, how long to wait for `in_use`
         self._input = b""
@@ -319,10 +321,12 @@ class Session:
             self._pause = (now, now - self._wake_by)
         self._wake_by = now
 
-    def ping(self) -> Request:
-        request = Request("ping", {}, self._extend_deadlines)
+    def ping(self, is_background: bool = False) -> Request:
+        """Sends a ping. If no caller waits for the response, the server may delay it to save a commit [P-201]."""
+        delay = self._ping_delay if is_background else 0
+        request = Request("ping", {"background": True} if delay else {}, self._extend_deadlines)
         self._ping_at = clock.now() + self._beat
-        self._silent_at = min(self._silent_at, clock.now() + self._silence_max)
+        self._silent_at = min(self._silent_at, clock.now() + self._silence_max + delay)
         self.send(request)
         return request
 
@@ -437,7 +441,8 @@ class Session:
         try:
             profile = to_fields(name=self._client._name, host=self._client._host, pid=os.getpid())
             grace = self._client._grace
-            self._connect(to_fields(client=profile, grace=grace, default_grace=grace is None or None))
+            fields = to_fields(client=profile, grace=grace, default_grace=grace is None or None)
+            self._connect(fields if grace == 0 else {**fields, "earlyRelease": True})
             while self.end is None:
                 try:
                     self._poll()
@@ -544,7 +549,7 @@ class Session:
                 if request.op == "renew":  # The next renewal may already be due.
                     self.due = 0
         elif push == "ping":
-            self.ping()
+            self.ping(is_background=True)
         elif push == "draining":
             self.is_draining = True
         elif push == "closing":
@@ -585,7 +590,7 @@ class Session:
             if now >= self._silent_at:
                 raise ConnectionResetError("no response from the server")
             if now >= self._ping_at:
-                self.ping()
+                self.ping(is_background=True)
             times += [self._silent_at, self._ping_at]
         self.due = min(time for time in times if time > now)
 
@@ -617,6 +622,7 @@ class Session:
                 until = client._connect_until if cause is None else self.alive_until
                 is_pending = any(one.op != "ping" for one in self._requests.values())
                 # A request that failed as "unavailable" may have been granted. Only a resume reveals that [P-109].
+                # A session whose releases a failover can forget [P-200] is never told to drain.
                 is_idle = self.is_draining and not (self._locks or self._lost or is_pending)
                 if client._is_closed or clock.now() >= until or (cause is not None and is_idle):
                     self.finish(session_ended(str(cause or "no server was reached")))
@@ -722,8 +728,10 @@ class Session:
             refusal = None if response["ok"] else from_response(response["error"])
         except (ValueError, KeyError, TypeError):
             raise ValueError("the server does not speak this protocol") from None
-        if refusal and refusal.code == "BAD_REQUEST" and "defaultGrace" in fields:
-            return self._handshake(attempt, {"client": fields["client"], "grace": FALLBACK_GRACE_MS})
+        if refusal and refusal.code == "BAD_REQUEST" and not self.hello and "earlyRelease" in fields:
+            # An older server rejects `earlyRelease` and `defaultGrace` [P-197].
+            grace_ms = fields.get("grace", FALLBACK_GRACE_MS)
+            return self._handshake(attempt, {"client": fields["client"], "grace": grace_ms})
         if refusal:
             raise refusal
         # Prefer a server whose store is available [P-106]. From the second round on, accept any server.
@@ -735,6 +743,7 @@ class Session:
             raise mismatch or ConnectionError("the server's store is unavailable", "STORE_UNAVAILABLE")
         self._socket, self._address = connection, attempt.address
         self._opened, self._silent_at = clock.now(), math.inf
+        self._early_release = fields.get("earlyRelease")
         self.failures.clear()
         self._on_hello(response, sent)
         if not self.hello:
@@ -758,6 +767,9 @@ class Session:
             self._life = grace
             self._beat = min(grace / PINGS_PER_GRACE, clock.PING_SECONDS_MAX)
             self._silence_max = min(2 * self._beat, clock.SILENCE_SECONDS_MAX)
+            delay = (self.hello or response).get("pingDelay", 0) / 1000
+            self._ping_delay = delay if delay <= self._beat / 2 else 0
+            self._beat -= self._ping_delay  # The session then survives outages of the same length [P-201].
         else:
             heartbeat = response["heartbeat"] / 1000 or math.inf
             self._life = MISSED_BEATS_MAX * heartbeat
@@ -782,7 +794,8 @@ class Session:
         # A cancel would overtake the requests that precede a pending release, such as the outcome of a job.
         releasing = {request.fields["lock"] for request in self._requests.values() if request.op == "release"}
         for lock_id in alive - (self._locks.keys() - lost.keys()) - self._requests.keys() - releasing:
-            # Cancel what was abandoned while disconnected, or it would block a retry for the same name.
+            # Cancel what was abandoned while disconnected, and locks whose release a failover has forgotten [P-200].
+            # Either would block a retry for the same name.
             self.put(Request("cancel", {"request": lock_id}))
         self._output += b"".join(frames)
         for lock_id, known in self._locks.copy().items():
@@ -845,7 +858,8 @@ class Session:
             # Back off, so that a server that drops every connection is not flooded.
             self._idle_until(clock.now() + clock.backoff(0), [])
         self.due = 0
-        self._connect({"resume": {"session": self.hello["session"], "secret": self.hello["secret"]}}, error)
+        resume = {"session": self.hello["session"], "secret": self.hello["secret"]}
+        self._connect(to_fields(resume=resume, early_release=self._early_release), error)
 
     def _sleep(self, seconds: float, connection: Optional[socket.socket] = None, events: int = 0) -> None:
         """Waits for a wake-up, socket readiness or the timeout, then runs queued calls."""
