@@ -1,6 +1,7 @@
 package distrilock
 
 import (
+	"cmp"
 	"crypto/tls"
 	"errors"
 	"maps"
@@ -45,12 +46,15 @@ func (s *session) open() *conn {
 	targets := s.client.targets(s.client.lastServer.Load(), true)
 	hello := helloRequest{Client: &s.client.cfg.identity, Grace: toMillis(max(s.grace, 0))}
 	hello.DefaultGrace = s.grace == serverGrace
+	hello.EarlyRelease = hello.DefaultGrace || hello.Grace > 0
+	// An older server rejects both flags [P-197].
+	fallback := helloRequest{Client: hello.Client, Grace: cmp.Or(hello.Grace, toMillis(fallbackGrace))}
 	for round := 0; ; round++ {
 		rejections := 0
 		for _, t := range targets {
 			cn, err := s.dial(t, hello)
-			if hello.DefaultGrace && codeOf(err) == codeBadRequest {
-				cn, err = s.dial(t, helloRequest{Client: hello.Client, Grace: toMillis(fallbackGrace)})
+			if hello.EarlyRelease && codeOf(err) == codeBadRequest {
+				cn, err = s.dial(t, fallback)
 			}
 			if err == nil {
 				preferOthers := cn.hello.StoreUnavailable && round == 0 && len(targets) > 1 // [P-106]
@@ -81,7 +85,7 @@ func (s *session) resume(token resumeToken, old *conn, silent bool) *conn {
 	targets := s.client.targets(&old.server, silent)
 	for round := 0; !s.endIfIdle(); round++ {
 		for _, t := range targets {
-			cn, err := s.dial(t, helloRequest{Resume: &token})
+			cn, err := s.dial(t, helloRequest{Resume: &token, EarlyRelease: old.earlyRelease})
 			if err == nil {
 				return cn
 			}
@@ -104,6 +108,7 @@ func (s *session) endIfIdle() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	// An acquire that failed may have been granted, which only a resume reveals [P-109].
+	// A session whose releases a failover can forget [P-200] is never told to drain.
 	idle := len(s.locks) == 0 && s.draining
 	for _, c := range s.calls {
 		if c.writes > 0 && c.Op != "ping" {
@@ -139,6 +144,9 @@ func (s *session) attach(cn *conn) bool {
 		return false
 	case opening:
 		s.deadline, s.pingSent = time.Time{}, cn.helloSent
+		if delay := cn.hello.PingDelay.duration(); delay <= pingIntervalFor(cn.hello.Grace.duration())/2 {
+			s.pingDelay = delay
+		}
 		close(s.opened)
 	}
 	if isClosed(s.unreachable) {
@@ -177,7 +185,8 @@ func (s *session) reconcileLocked(hello *helloResponse) {
 			l.loseLocked(expired, "it ended while the client was disconnected")
 		}
 	}
-	// Cancel first, or an abandoned request could block the retry that has replaced it.
+	// Cancel abandoned requests, and locks whose release a failover has forgotten [P-200]. Do that first, because
+	// either could block a later request for the same name.
 	for id := range onServer {
 		if s.locks[id] == nil && s.calls[id] == nil {
 			s.cancelLocked(id)

@@ -60,6 +60,7 @@ type session struct {
 	// server may give the locks away [P-17, P-18, P-95]. While opening, it is when the last caller gives up.
 	deadline     time.Time
 	pingInterval time.Duration
+	pingDelay    time.Duration // how much longer a background ping can take, or 0 if there are none [P-201]
 	pingSent     time.Time
 	pingPending  bool
 	received     time.Time
@@ -377,7 +378,8 @@ func (s *session) tick() time.Duration {
 		return next
 	}
 	if !s.pingPending {
-		if due := remaining(s.pingSent.Add(s.pingInterval)); due > 0 {
+		// A ping whose response may be delayed goes out sooner, to survive outages of the same length [P-201].
+		if due := remaining(s.pingSent.Add(s.pingInterval - s.pingDelay)); due > 0 {
 			next = min(next, due)
 		} else {
 			s.pingLocked()
@@ -388,13 +390,18 @@ func (s *session) tick() time.Duration {
 		return next
 	}
 	silence := time.Since(later(s.probed, s.received))
-	if left := min(2*s.pingInterval, responseTimeout) - silence; left > 0 {
+	if left := min(2*s.pingInterval, responseTimeout) + s.pingDelay - silence; left > 0 {
 		return min(next, left)
 	}
 	s.conn.close()
 	return next
 }
 
+func pingIntervalFor(grace time.Duration) time.Duration {
+	return min(grace/pingsPerGrace, maxPingInterval)
+}
+
+// pingLocked sends a heartbeat, for which no caller waits.
 func (s *session) pingLocked() {
 	if s.pingPending {
 		return
@@ -403,7 +410,8 @@ func (s *session) pingLocked() {
 	if !s.received.Before(s.probed) {
 		s.probed = s.pingSent
 	}
-	s.sendLocked(&call{request: request{Op: "ping"}, onResponse: func(m *message, err error) {
+	ping := request{Op: "ping", Background: s.pingDelay > 0}
+	s.sendLocked(&call{request: ping, onResponse: func(m *message, err error) {
 		s.pingPending = false
 		// After a pause, the pong may be handled before the timer. It must not revive an expired session.
 		s.checkDeadlineLocked()
@@ -419,7 +427,7 @@ func (s *session) pingLocked() {
 func (s *session) extendLocked(sent time.Time, validFor millis) {
 	hello := &s.conn.hello
 	if grace := hello.Grace.duration(); grace > 0 {
-		s.pingInterval = min(grace/pingsPerGrace, maxPingInterval)
+		s.pingInterval = pingIntervalFor(grace)
 		s.deadline = later(s.deadline, safeDeadline(sent, grace, grace))
 		return
 	}

@@ -48,7 +48,8 @@ type request struct {
 	Wait    *millis  `json:"wait,omitempty"`
 	Expired bool     `json:"expired,omitempty"`
 
-	Enclosing []enclosingLock `json:"enclosing,omitempty"`
+	Background bool            `json:"background,omitempty"`
+	Enclosing  []enclosingLock `json:"enclosing,omitempty"`
 	*lockFields
 	*leaseFields
 	*jobFields
@@ -173,6 +174,7 @@ type helloRequest struct {
 	Client       *ClientProfile `json:"client,omitempty"`
 	Grace        millis         `json:"grace,omitempty"`
 	DefaultGrace bool           `json:"defaultGrace,omitempty"`
+	EarlyRelease bool           `json:"earlyRelease,omitempty"`
 	Resume       *resumeToken   `json:"resume,omitempty"`
 	QueryOnly    bool           `json:"queryOnly,omitempty"`
 }
@@ -187,6 +189,7 @@ type helloResponse struct {
 	resumeToken
 	Heartbeat        millis    `json:"heartbeat"`
 	Grace            millis    `json:"grace"`
+	PingDelay        millis    `json:"pingDelay"`
 	ValidFor         *millis   `json:"validFor"`
 	StoreUnavailable bool      `json:"storeUnavailable"`
 	StoreID          string    `json:"storeId"`
@@ -206,6 +209,8 @@ type conn struct {
 	server    server
 	hello     helloResponse
 	helloSent time.Time
+
+	earlyRelease bool // as in the hello request, and repeated in a resume [P-200]
 }
 
 // dial connects to srv and sends hello. The context must have a deadline, and does not affect the returned
@@ -223,7 +228,7 @@ func (c *Client) dial(ctx context.Context, srv server, hello helloRequest) (*con
 	cn.lines.Buffer(make([]byte, 32<<10), maxMessageBytes)
 
 	hello.Op, hello.Version, hello.AccessKey = "hello", protocolVersion, c.cfg.accessKey()
-	cn.helloSent = time.Now()
+	cn.helloSent, cn.earlyRelease = time.Now(), hello.EarlyRelease
 	err = cn.exchange(ctx, hello, &cn.hello)
 	if err == nil {
 		err = cn.hello.Error.err()
