@@ -26,6 +26,9 @@ final class Connector implements Runnable {
   private final Dialer dialer;
   private final Map<String, Object> firstHello;
 
+  /** Whether the latest accepted hello had {@code earlyRelease}, which a resume repeats [P-200]. */
+  private boolean hasEarlyRelease;
+
   // These cover the attempts since the last connection.
   private final Map<Server, LockException> failures = new LinkedHashMap<>();
   private final Map<Server, Long> timeoutsMs = new HashMap<>();
@@ -38,6 +41,9 @@ final class Connector implements Runnable {
         graceMs == Settings.SERVER_GRACE
             ? Json.object("client", pool.settings.identity, "defaultGrace", true)
             : Json.object("client", pool.settings.identity, "grace", graceMs);
+    if (graceMs != 0) {
+      firstHello.put("earlyRelease", true);
+    }
   }
 
   @Override
@@ -56,7 +62,8 @@ final class Connector implements Runnable {
       }
       failures.clear();
       timeoutsMs.clear();
-      connection = resume(Json.object("resume", token), wasSilent);
+      var fields = Json.object("resume", token, "earlyRelease", hasEarlyRelease ? true : null);
+      connection = resume(fields, wasSilent);
     }
   }
 
@@ -116,10 +123,14 @@ final class Connector implements Runnable {
     long limitMs = Math.max(monitor.get(session::remainingMs) / 2, DIAL_TIMEOUT_MS_MIN);
     long timeoutMs = Math.min(timeoutsMs.getOrDefault(server, FIRST_DIAL_TIMEOUT_MS), limitMs);
     try {
-      return dialer.dial(server, monitor.get(session::nextId), hello, timeoutMs);
+      Connection connection = dialer.dial(server, monitor.get(session::nextId), hello, timeoutMs);
+      hasEarlyRelease = hello.get("earlyRelease") != null;
+      return connection;
     } catch (LockException e) {
-      if (e.is("BAD_REQUEST") && hello.containsKey("defaultGrace")) {
-        return dial(server, Json.object("client", hello.get("client"), "grace", FALLBACK_GRACE_MS));
+      // An older server rejects earlyRelease and defaultGrace [P-197].
+      if (e.is("BAD_REQUEST") && hello == firstHello && hello.containsKey("earlyRelease")) {
+        Object graceMs = hello.getOrDefault("grace", FALLBACK_GRACE_MS);
+        return dial(server, Json.object("client", hello.get("client"), "grace", graceMs));
       }
       if (e.isCausedBy(SocketTimeoutException.class)) {
         timeoutsMs.put(server, 2 * timeoutMs);

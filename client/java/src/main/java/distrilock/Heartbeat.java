@@ -13,6 +13,12 @@ final class Heartbeat {
   /** Limits the pings while a store outage shrinks {@code validFor}. */
   private static final long INTERVAL_MS_MIN = 100;
 
+  /**
+   * How much longer a background ping can take, or 0 if there are none. Pings are sent that much
+   * sooner, so that the session survives outages of the same length [P-201].
+   */
+  private long pingDelayMs;
+
   private Message hello;
   private long intervalMs;
   private Moment deadline;
@@ -28,6 +34,15 @@ final class Heartbeat {
     pingSent = firstHelloSent;
   }
 
+  private static long intervalMsFor(long graceMs) {
+    return Math.min(graceMs / PINGS_PER_GRACE, INTERVAL_MS_MAX);
+  }
+
+  /** Returns whether the pings let the server delay its response. */
+  boolean isBackground() {
+    return pingDelayMs > 0;
+  }
+
   /** Precedes the time at which the server may give the locks away [P-17, P-18, P-95]. */
   Moment deadline() {
     return deadline;
@@ -38,6 +53,10 @@ final class Heartbeat {
   }
 
   void onHello(Message response, Moment sent) {
+    long offeredMs = response.number("pingDelay");
+    if (hello == null && offeredMs <= intervalMsFor(response.number("grace")) / 2) {
+      pingDelayMs = offeredMs;
+    }
     hello = response;
     onMessage();
     extend(response, sent);
@@ -70,7 +89,10 @@ final class Heartbeat {
   }
 
   long untilPingMs() {
-    return isPingPending ? Moment.FOREVER_MS : pingSent.plus(intervalMs).remainingMs();
+    if (isPingPending) {
+      return Moment.FOREVER_MS;
+    }
+    return pingSent.plus(intervalMs - pingDelayMs).remainingMs();
   }
 
   /** Returns the time until the session should try another server. */
@@ -80,7 +102,7 @@ final class Heartbeat {
       return Moment.FOREVER_MS;
     }
     long silenceMs = (probed != null ? probed : received).elapsedMs();
-    return Math.min(2 * intervalMs, Session.RESPONSE_TIMEOUT_MS) - silenceMs;
+    return Math.min(2 * intervalMs, Session.RESPONSE_TIMEOUT_MS) + pingDelayMs - silenceMs;
   }
 
   /**
@@ -90,7 +112,7 @@ final class Heartbeat {
   private void extend(Message response, Moment sent) {
     long lifetimeMs = hello.number("grace");
     if (hasGrace()) {
-      intervalMs = Math.min(lifetimeMs / PINGS_PER_GRACE, INTERVAL_MS_MAX);
+      intervalMs = intervalMsFor(lifetimeMs);
     } else {
       long heartbeatMs = hello.number("heartbeat");
       intervalMs = heartbeatMs > 0 ? heartbeatMs : Moment.FOREVER_MS;

@@ -281,7 +281,8 @@ final class Session {
         lock.lose(Loss.EXPIRED, "it ended while the client was disconnected");
       }
     }
-    // Cancel first, or an abandoned request could block the retry that has replaced it.
+    // Cancel abandoned requests, and locks whose release a failover has forgotten [P-200]. Do that
+    // first, because either could block a later request for the same name.
     for (long id : onServer) {
       if (!locks.containsKey(id) && !calls.containsKey(id)) {
         cancel(id);
@@ -353,7 +354,8 @@ final class Session {
 
   /**
    * Returns whether to resume the session. Even an empty one is resumed, because an acquire that
-   * has failed may have been granted [P-109], unless its server is shutting down.
+   * has failed may have been granted [P-109], unless its server is shutting down. A session whose
+   * releases a failover can forget [P-200] is never told to drain.
    */
   boolean needsResume() {
     Predicate<Call> mayHaveEffects = call -> call.writes > 0 && !call.op.equals("ping");
@@ -397,7 +399,8 @@ final class Session {
 
   private void ping() {
     if (heartbeat.startPing()) {
-      send(new Call("ping", Map.of(), this::onPong));
+      var fields = Json.object("background", heartbeat.isBackground() ? true : null);
+      send(new Call("ping", fields, this::onPong));
     }
   }
 
