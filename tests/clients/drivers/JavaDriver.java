@@ -91,6 +91,11 @@ public final class JavaDriver {
       case "proceed" -> gates.get(target).countDown();
       case "close" -> client.close();
       case "renew" -> ((Lease) held.get(target)).renew(duration(request, "ttlMs"));
+      case "repeat" -> {
+        for (long done = 0; done < request.number("count"); done++) {
+          client.withLock(name, lock -> null);
+        }
+      }
       case "increment" ->
           client.withLock(
               name, lock -> increment(request.string("url") + "?token=" + lock.token()));

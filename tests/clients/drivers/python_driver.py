@@ -85,6 +85,11 @@ class Driver:
             value = await asyncio.to_thread(call_counter, "GET", f"{url}?token={lock.token}")
             await asyncio.to_thread(call_counter, "POST", f"{url}?token={lock.token}&value={value + 1}")
 
+    async def repeat(self, id, name, count):
+        for _ in range(count):
+            async with self.client.lock(name):
+                pass
+
     async def block(self, id, name, via=None, inner=None, **options):
         gate = self.gates[id] = asyncio.Event()
         result = {}

@@ -34,6 +34,7 @@ interface Request {
   reason?: string;
   mode?: "shared" | "exclusive";
   slots?: number;
+  count: number;
   url: string;
   key: string;
   schedule: string;
@@ -66,6 +67,9 @@ const OPERATIONS: Record<string, (request: Request, signal: AbortSignal) => Prom
       const value = await callCounter("GET", `${url}?token=${token}`);
       await callCounter("POST", `${url}?token=${token}&value=${value + 1}`);
     });
+  },
+  async repeat({ name, count }) {
+    for (let done = 0; done < count; done++) await client.request(name, () => {});
   },
   async block({ id, name, mode, slots, via, inner }) {
     let token: number | undefined;

@@ -25,6 +25,7 @@ type request struct {
 	Op, Name, Reason, Mode, Via          string
 	Key, URL, Schedule, Value            string
 	Names                                []string
+	Count                                int
 	Fail                                 bool
 	Inner                                *request
 }
@@ -95,6 +96,14 @@ func (d *driver) execute(ctx context.Context, req request) (response, error) {
 		return response{Held: &held}, nil
 	case "increment":
 		return response{}, d.client.Do(ctx, req.Name, req.increment)
+	case "repeat":
+		empty := func(context.Context, *distrilock.Lock) error { return nil }
+		for range req.Count {
+			if err := d.client.Do(ctx, req.Name, empty); err != nil {
+				return response{}, err
+			}
+		}
+		return response{}, nil
 	case "block":
 		return d.block(ctx, req)
 	case "proceed":
