@@ -17,7 +17,7 @@ import { onAbort } from "../typescript/abort.ts";
 import type { ConnectedClient } from "../typescript/client.ts";
 import { RUNTIME_CLOCK } from "../typescript/clock.ts";
 import { isSettledFirst } from "../typescript/connection.ts";
-import { LockBusyError, LockError, LockLostError } from "../typescript/errors.ts";
+import { isDisconnect, LockBusyError, LockError, LockLostError } from "../typescript/errors.ts";
 import { formatAddress, PERMANENT_CODES } from "../typescript/failover.ts";
 import { withoutMargin } from "../typescript/expiry_timer.ts";
 import type { Lock, LockField, LockParams } from "../typescript/lock.ts";
@@ -101,7 +101,7 @@ export async function lock(args: ParsedArgs): Promise<number> {
           ? await acquire({ ...plan, wait: 0, priority: PRIORITY_MAX }).catch(ignoreBusy)
           : await acquire(plan);
         if (!lock) return await runShared();
-        const run = { client, lock, plan, command, servers, signals };
+        const run = { client, lock, plan, command, servers, signals, isLast: true };
         return await runHolding(run) ?? EXIT_CODES.unreachable;
       }),
   );
@@ -251,6 +251,8 @@ export interface HeldRun {
   readonly command: LockPlan["command"];
   readonly servers: Servers;
   readonly signals: CommandSignals;
+  /** Whether the CLI exits after a release that the server may answer before its commit. */
+  readonly isLast?: boolean;
   readonly recorder?: RunRecorder;
 }
 
@@ -682,6 +684,7 @@ async function release(run: HeldRun, end: CommandEnd): Promise<boolean> {
     isRecorded = true;
     startTimeout();
     await lock.release();
+    if (run.isLast) await endSession(run);
   })();
   // After a timeout or a signal, the CLI exits without awaiting this promise.
   released.catch(() => {});
@@ -709,4 +712,17 @@ async function release(run: HeldRun, end: CommandEnd): Promise<boolean> {
       printMessage(`Could not confirm that the run of job ${names} was recorded. The job may run again.`);
     }
   }
+}
+
+/**
+ * Ends the session with a `bye` that is repeated after a failover, unlike that of `close`. Its commit carries
+ * the release, which nothing could repeat once this process has exited [P-200].
+ */
+async function endSession({ client, lock }: HeldRun): Promise<void> {
+  // Close at once, or the client would take the server's disconnect for a failure.
+  await client.sessionOf(lock)?.requests.send("bye", {}, () => void client.close()).response.catch(
+    (error) => {
+      if (!isDisconnect(error)) throw error;
+    },
+  );
 }

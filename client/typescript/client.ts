@@ -742,7 +742,7 @@ export class Client extends Requester implements AsyncDisposable {
   }
 
   /** @internal Returns the session that holds a lock, or undefined if the session has ended. */
-  sessionOf({ session }: Lock): Pick<Session, "guaranteedMs" | "hello"> | undefined {
+  sessionOf({ session }: Lock): Pick<Session, "guaranteedMs" | "hello" | "requests"> | undefined {
     return this.#failover.sessions.find(({ hello }) => hello.session === session);
   }
 

@@ -185,6 +185,28 @@ Deno.test("CLI: [P-200] a lock is free after a failover that follows the exit", 
   equal((await stage.rival(standby).who("x")).heldCount, 0);
 });
 
+Deno.test(
+  "CLI: [P-200] a release that a failover forgets is repeated before the exit",
+  { ignore },
+  async () => {
+    await using stage = await PostgresStage.create(TYPESCRIPT);
+    const [active, standby] = [await stage.daemon(), await stage.daemon()];
+    const relay = await stage.relay(active.tcpPort);
+    const servers = `${urlOfRelay(relay)},distrilock://127.0.0.1:${standby.tcpPort}`;
+    await using command = startCommand(servers, ["lock", "x", "--", "sh", "-c", "echo begun; read line"]);
+    await eventually("the command runs", () => command.output === "begun\n");
+    active.link.partition();
+    await command.feed("\n");
+    await eventually("the CLI has sent its release", () => countOf("release", relay) > 0);
+    await pause(100);
+    active.kill("SIGKILL");
+    active.link.cut();
+    equal((await command.status).code, 0);
+    await untilGranting(standby);
+    equal((await stage.rival(standby).who("x")).heldCount, 0);
+  },
+);
+
 Deno.test("CLI: [P-201] a running command causes no commits", { ignore }, async () => {
   await using stage = await PostgresStage.create(TYPESCRIPT);
   const relay = await stage.relay((await stage.daemon()).tcpPort);
