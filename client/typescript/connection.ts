@@ -293,7 +293,7 @@ export class Requests {
   send<O extends Operation, T>(
     op: O,
     fields: object,
-    read: (response: ResponseByOperation[O]) => T,
+    read: (response: ResponseByOperation[O]) => T | Promise<T>,
     connection?: Connection,
   ): SentRequest<T> {
     const id = ++this.#lastId;

@@ -62,34 +62,33 @@ export class Locks {
     signal?.throwIfAborted();
     const { clock, requests } = this.session;
     const sentMs = clock.now();
-    let isLate = false;
     const { id, response } = requests.send("acquire", fields, (grant: GrantResponse) => {
       const nowMs = clock.now();
       // Counting from `sentMs` charges the wait to the lock. A renewal restores the TTL but not `maxHold`,
       // hence the tighter threshold for `maxHold`.
-      isLate = nowMs - sentMs > Math.min(ttl / 3, maxHold / 100) || this.session.needsPing();
+      const isLate = nowMs - sentMs > Math.min(ttl / 3, maxHold / 100) || this.session.needsPing();
       const lock = new SessionLock(grant, this, options, {
         sinceMs: isLate ? nowMs : sentMs,
         requestedMs: sentMs,
       });
       this.#locks.set(lock.id, lock);
       lock.delegateRenewal();
-      return lock;
+      // After a long wait, the client cannot tell when the lock was granted. Renew it to learn the remaining
+      // time from a known starting point, once the messages that have arrived with the grant are processed.
+      return isLate ? Promise.resolve(lock).then(() => keepingAlive(clock, this.#confirmed(lock))) : lock;
     });
-    // After a long wait, the client cannot tell when the lock was granted. Renew it to learn the remaining
-    // time from a known starting point.
-    const confirmed = response.then((lock) => isLate ? keepingAlive(clock, this.#confirmed(lock)) : lock);
-    confirmed.catch(() => this.session.abandon(id));
     const wasSent = requests.has(id);
     if (fields.wait !== undefined || signal) {
-      const pending = { id, response: confirmed };
+      response.catch(() => this.session.abandon(id));
+      const pending = { id, response };
       const withdraw = () => this.#withdraw(pending);
       const end = await waitOrCancel(this.session, pending, { wait: fields.wait, signal, withdraw });
       if (end) throw end.reason;
     }
     try {
-      return (await keepingAlive(clock, confirmed)).handOver();
+      return (await keepingAlive(clock, response)).handOver();
     } catch (error) {
+      if (fields.wait === undefined && !signal) this.session.abandon(id);
       throw wasSent ? withCallerStack(error as Error) : error;
     }
   }
@@ -136,6 +135,7 @@ export class Locks {
   loseAll(details: LossDetails): void {
     this.forEach((lock) => lock.lose("session", details));
     this.#locks.clear();
+    this.briefWaits.stop();
   }
 
   /** Removes a lock that has ended. */

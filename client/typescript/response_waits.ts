@@ -6,7 +6,7 @@
 import { onAbort } from "./abort.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
 import type { Requests } from "./connection.ts";
-import { type LockError, notConnected, sentence } from "./errors.ts";
+import { type ConnectionError, type LockError, notConnected, sentence } from "./errors.ts";
 import type { ConvertOptions } from "./lock.ts";
 import { TransientMap } from "./transient_map.ts";
 import type { InMs } from "../protocol/duration.ts";
@@ -16,6 +16,8 @@ export interface WaitingSession {
   readonly clock: Clock;
   readonly requests: Requests;
   readonly isConnected: boolean;
+  /** The error that ended the session, if any. */
+  readonly end: ConnectionError | undefined;
   /** The error from the most recent rejected resume, if any. */
   readonly refusal: LockError | undefined;
 }
@@ -29,16 +31,16 @@ export const RESPONSE_MS = 2_000;
 const READ_MS = 100;
 
 /**
- * Limits waits to {@link RESPONSE_MS}. Concurrent waits share one timer, because a timer for each release
- * would add a third to the CPU time per lock.
+ * Limits waits to {@link RESPONSE_MS}. All waits share one timer, which keeps running after a wait has ended,
+ * because a timer for each release would add a third to the CPU time per lock.
  */
 export class BriefWaits {
-  readonly #session: Pick<WaitingSession, "clock">;
+  readonly #session: Pick<WaitingSession, "clock" | "end">;
   /** The deadline of each wait, earliest first. */
   readonly #deadlines = new TransientMap<() => void, number>();
-  #disarm = () => {};
+  #disarm: (() => void) | undefined;
 
-  constructor(session: Pick<WaitingSession, "clock">) {
+  constructor(session: Pick<WaitingSession, "clock" | "end">) {
     this.#session = session;
   }
 
@@ -47,20 +49,21 @@ export class BriefWaits {
     return new Promise((resolve, reject) => {
       const expire = () => resolve(onDeadline());
       this.#deadlines.set(expire, this.#session.clock.now() + RESPONSE_MS);
-      if (this.#deadlines.size === 1) this.#arm();
+      if (!this.#disarm && !this.#session.end) this.#arm();
       promise.then(() => {
-        this.#remove(expire);
+        this.#deadlines.delete(expire);
         resolve();
       }, (error) => {
-        this.#remove(expire);
+        this.#deadlines.delete(expire);
         reject(error);
       });
     });
   }
 
-  #remove(expire: () => void): void {
-    this.#deadlines.delete(expire);
-    if (this.#deadlines.size === 0) this.#disarm();
+  /** Stops the timer. Call it once the session has ended, which settles all waits. */
+  stop(): void {
+    this.#disarm?.();
+    this.#disarm = undefined;
   }
 
   /**
@@ -70,6 +73,7 @@ export class BriefWaits {
   #arm(): void {
     const { clock } = this.#session;
     const [deadlineMs] = this.#deadlines.values();
+    this.#disarm = undefined;
     if (deadlineMs === undefined) return;
     this.#disarm = clock.after(Math.max(0, deadlineMs - READ_MS - clock.now()), () => {
       const untilMs = clock.now() + READ_MS;
