@@ -46,7 +46,7 @@ export interface Delivery {
   /** See `Output`. */
   readonly isPong?: boolean;
   readonly isBackground?: boolean;
-  /** Whether a failover may forget what the frame reports, so that it need not wait for its commit [P-200]. */
+  /** Whether a failover may forget what the frame reports, so it need not wait for its commit [P-200]. */
   readonly mayBeEarly?: boolean;
   readonly onSent?: () => void;
   /** Returns the "unavailable" frame to send instead. Without it, the connection fails with that error. */

@@ -5,8 +5,8 @@
  * transaction, which also confirms the term, and in a local directory it is a write. See
  * `docs/internals/design/journal.md#the-output-gate`.
  *
- * The gate also decides when a commit is needed. In a database, where commits are expensive, background output
- * waits for the next heartbeat, and a change without output waits briefly for another commit to carry it.
+ * The gate also decides when a commit is needed. In a database, where commits are expensive, background
+ * output waits for the next heartbeat, and a change without output waits briefly for another commit.
  *
  * @module
  */
@@ -19,7 +19,7 @@ import type { Term } from "../store/election.ts";
 
 /** How often held outputs are checked against their deadlines. */
 const SWEEP_INTERVAL_MS = 100;
-/** How long a change without output waits. An application's next acquire usually follows its release sooner. */
+/** How long a change without output waits. The next acquire usually follows a release sooner. */
 const CARRY_MS = 5;
 
 /** A frame, response or chunk of a stream. Exactly one of its methods is called, once. */
