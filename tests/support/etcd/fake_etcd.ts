@@ -38,6 +38,14 @@ export class FakeEtcd {
   /** Every version of every key, oldest first. A deletion has no entry. */
   readonly #versions = new Map<string, { readonly revision: number; readonly entry?: Entry }[]>();
   #compacted = 0;
+  #stall: { readonly client: string | undefined; readonly ended: Promise<void> } | undefined;
+
+  /** Holds back the transactions of one client, or of all, before they are applied. Disposal ends that. */
+  stall(client?: string): Disposable {
+    const { promise: ended, resolve } = Promise.withResolvers<void>();
+    this.#stall = { client, ended };
+    return { [Symbol.dispose]: resolve };
+  }
 
   /** Creates a client for one daemon. */
   calls(client = ""): KvCalls {
@@ -45,6 +53,7 @@ export class FakeEtcd {
       traits: this.traits,
       transact: async (transaction) => {
         await this.#travel();
+        if (this.#stall && (this.#stall.client ?? client) === client) await this.#stall.ended;
         const injected = this.faultFor(transaction, client);
         if (injected === "denied") throw fault("permission denied", { reason: "denied" });
         if (injected === "request-lost") throw fault(injected, { ambiguous: true });
