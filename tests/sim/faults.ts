@@ -56,6 +56,14 @@ export const FAULTS: readonly Fault[] = [
       if (resume) crash(resume.server, random.pick([10, 60]));
     },
   },
+  {
+    name: "crash after a release",
+    weight: 12,
+    stores: DATABASES,
+    isSurvivable: true,
+    isExclusive: true,
+    inject: crashAfterRelease,
+  },
   { name: "daemon restart", weight: 2, inject: ({ server }) => server.terminate() },
   {
     name: "two restarts",
@@ -233,6 +241,23 @@ export const FAULTS: readonly Fault[] = [
     inject: failOverAsynchronously,
   },
 ];
+
+/** Kills the active daemon between its response to a release and the commit of that release [P-200]. */
+async function crashAfterRelease({ cluster, application: { checker }, untilMs }: Context): Promise<void> {
+  const { world, network } = cluster;
+  // A standby passes the response on too late: the commit has started by then.
+  for (const endMs = world.nowMs + 1_500; world.nowMs < endMs;) {
+    const connection = await network.nextAnswer('"op":"release"', endMs - world.nowMs);
+    const { active } = cluster;
+    if (!active || connection?.server !== active.process) continue;
+    active.downUntilMs = Math.max(active.downUntilMs, untilMs);
+    checker.faultsUntilMs = Math.max(checker.faultsUntilMs, world.nowMs + 300);
+    world.root.after(0, () => connection.server.kill());
+    break;
+  }
+  // The promise has resolved in the daemon's process, which is about to die.
+  await world.sleep(0, world.root);
+}
 
 function cutFromStore({ world, disk, store }: Cluster, host: Host, untilMs: number): void {
   host.storeOfflineUntilMs = Math.max(host.storeOfflineUntilMs, untilMs);

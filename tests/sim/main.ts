@@ -46,10 +46,11 @@ function* seeds(): Generator<number> {
   for (const endMs = performance.now() + options.ms; performance.now() < endMs;) yield seed++;
 }
 
-let [passed, failed] = [0, 0];
+let [passed, failed, forgotten] = [0, 0, 0];
 for (const seed of seeds()) {
   if (!isSingle && options.store && storeOf(seed) !== options.store) continue;
-  const { failure, trace, hash } = await simulate(seed);
+  const { failure, trace, hash, forgottenReleases } = await simulate(seed);
+  forgotten += forgottenReleases;
   if (options.trace) console.log(trace.join("\n"));
   else if (failure && failed === 0) {
     console.log(
@@ -63,5 +64,6 @@ for (const seed of seeds()) {
   else passed++;
   if (failure && options["fail-fast"]) break;
 }
+if (!isSingle) console.log(`Failovers have forgotten ${forgotten} answered releases.`);
 if (!isSingle) console.log(`${failed > 0 ? "FAILED" : "ok"} | ${passed} passed | ${failed} failed`);
 Deno.exitCode = failed > 0 ? 1 : 0;

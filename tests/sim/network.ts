@@ -118,7 +118,7 @@ function idOf(frame: string): string | undefined {
   return /^\{"id":(\d+)/.exec(frame)?.[1];
 }
 
-class Connection implements Transport {
+export class Connection implements Transport {
   isClosedByServer = false;
   isClosedByClient = false;
   readonly openedAtMs: number;
@@ -147,6 +147,7 @@ class Connection implements Transport {
 
   send(text: string): void {
     if (this.isClosedByClient) return;
+    this.#observe(text);
     if (idOf(text)) this.unanswered.set(idOf(text), text);
     this.#up.send(() => {
       if (this.#isReset) return;
@@ -193,12 +194,22 @@ class Connection implements Transport {
     this.#partial = frames.pop()!;
     for (const frame of frames) {
       this.server.world.log(`to ${this.client.name}: ${frame}`);
+      const request = this.unanswered.get(idOf(frame));
+      if (request) this.network.onAnswer.forEach((listener) => listener(request, this));
       this.unanswered.delete(idOf(frame));
     }
     this.#down.send(() => {
-      for (const frame of frames) if (!this.#isReset && !this.isClosedByClient) this.events.onMessage(frame);
+      for (const frame of frames) {
+        if (this.#isReset || this.isClosedByClient) return;
+        this.#observe(frame);
+        this.events.onMessage(frame);
+      }
     });
     return bytes.length;
+  }
+
+  #observe(frame: string): void {
+    for (const listener of this.network.onClientFrame) listener(frame, this);
   }
 
   #closeServerSide(): void {
@@ -207,6 +218,8 @@ class Connection implements Transport {
   }
 }
 
+type FrameListener = (frame: string, connection: Connection) => void;
+
 export class Network {
   /** The connections whose clients have not seen them close. */
   readonly connections = new Set<Connection>();
@@ -214,7 +227,11 @@ export class Network {
   readonly endpoints = new Set<Endpoint>();
   #lastPort = 20_000;
   /** Called just before a daemon reads a frame. */
-  readonly onFrame = new Set<(frame: string, connection: Connection) => void>();
+  readonly onFrame = new Set<FrameListener>();
+  /** Called with a request when a daemon writes its response. */
+  readonly onAnswer = new Set<FrameListener>();
+  /** Called when a client sends a frame, and just before it reads one. */
+  readonly onClientFrame = new Set<FrameListener>();
   readonly #listeners = new Map<
     string,
     { readonly server: Process; readonly backlog: Inbox<{ close(): void }> }
@@ -293,10 +310,19 @@ export class Network {
 
   /** Resolves just before a daemon reads a frame that contains `text`, or to undefined after `timeoutMs`. */
   nextFrame(text: string, timeoutMs: number): Promise<Connection | undefined> {
+    return this.#next(this.onFrame, text, timeoutMs);
+  }
+
+  /** Like {@link nextFrame}, but resolves when a daemon has written the response to such a frame. */
+  nextAnswer(text: string, timeoutMs: number): Promise<Connection | undefined> {
+    return this.#next(this.onAnswer, text, timeoutMs);
+  }
+
+  #next(listeners: Set<FrameListener>, text: string, timeoutMs: number): Promise<Connection | undefined> {
     return new Promise((resolve) => {
       const listener = (frame: string, connection: Connection) => frame.includes(text) && resolve(connection);
-      this.onFrame.add(listener);
-      this.world.root.after(timeoutMs, () => resolve(void this.onFrame.delete(listener)));
+      listeners.add(listener);
+      this.world.root.after(timeoutMs, () => resolve(void listeners.delete(listener)));
     });
   }
 

@@ -14,6 +14,7 @@ import { createApplication, type SimulatedApplication } from "./application.ts";
 import { Cluster, type StoreKind, STORES } from "./cluster.ts";
 import { ExternalProgram } from "./external_program.ts";
 import { FAULTS } from "./faults.ts";
+import { ForgottenReleases } from "./forgotten_releases.ts";
 import { OriginalClients } from "./original_clients.ts";
 import { World } from "./world.ts";
 
@@ -27,6 +28,8 @@ export interface Result {
   readonly failure: string | undefined;
   readonly trace: readonly string[];
   readonly hash: string;
+  /** How often a client has resumed and found a lock that it had released [P-200]. */
+  readonly forgottenReleases: number;
 }
 
 export function storeOf(seed: number): StoreKind {
@@ -38,15 +41,18 @@ export function storeOf(seed: number): StoreKind {
 /** Runs one seed. It replaces globals, so nothing else may run in this thread meanwhile. */
 export async function simulate(seed: number): Promise<Result> {
   using world = new World(seed);
-  await world.run(() => new Simulation(world, storeOf(seed)).run());
+  let simulation: Simulation | undefined;
+  await world.run(() => (simulation = new Simulation(world, storeOf(seed))).run());
   const { failure, trace } = world;
-  return { failure, trace, hash: createHash("sha256").update(trace.join("\n")).digest("hex") };
+  const hash = createHash("sha256").update(trace.join("\n")).digest("hex");
+  return { failure, trace, hash, forgottenReleases: simulation?.forgottenReleases.count ?? 0 };
 }
 
 /** Covers the successor's other requests, and the interval at which its progress is polled. */
 const TIMEOUT_SLACK_MS = 3_000;
 
 class Simulation {
+  readonly forgottenReleases;
   readonly #random;
   readonly #cluster;
   readonly #checker;
@@ -59,6 +65,7 @@ class Simulation {
     const { pick, oneIn, sample } = this.#random = world.random.fork();
     const severity = oneIn(12) ? "none" : pick(["mild", "severe"]);
     this.#cluster = new Cluster(world, store);
+    this.forgottenReleases = new ForgottenReleases(this.#cluster);
     this.#checker = new Checker(this.#cluster, severity);
     const rarity = pick([2, 5, 10]);
     this.#workload = {
