@@ -65,7 +65,8 @@ export abstract class FramedConnection implements Connection, Channel {
   #sending: Promise<void> | undefined;
   #rejection: Promise<void> | undefined;
   #closeTimer: ReturnType<typeof setTimeout> | undefined;
-  readonly #destroyed = new AbortController();
+  /** Ends each {@link sleep}. Created by the first one, because it is expensive. */
+  #destroyed: AbortController | undefined;
 
   constructor(
     readonly peer: string,
@@ -94,6 +95,10 @@ export abstract class FramedConnection implements Connection, Channel {
 
   protected get isOpen(): boolean {
     return this.#state === "open";
+  }
+
+  get #isClosed(): boolean {
+    return this.#state === "closed";
   }
 
   /** Whether {@link handler} speaks the client's protocol. It does once {@link read} has returned a frame. */
@@ -237,13 +242,15 @@ export abstract class FramedConnection implements Connection, Channel {
     this.leaveGate();
     clearTimeout(this.#closeTimer);
     // An explicit reason avoids the cost of creating a DOMException.
-    this.#destroyed.abort("closed");
+    this.#destroyed?.abort("closed");
     this.closeSocket();
     this.connections.remove(this);
   }
 
   /** Resolves after `ms`, or as soon as the connection is destroyed. */
   protected sleep(ms: number): Promise<void> {
+    if (this.#isClosed) return Promise.resolve();
+    this.#destroyed ??= new AbortController();
     return sleep(ms, undefined, { signal: this.#destroyed.signal }).catch(() => {});
   }
 
@@ -306,7 +313,7 @@ export abstract class FramedConnection implements Connection, Channel {
       if (this.#state !== "closing") return this.#sending = undefined;
       // The end of the session must reach the journal even if there was no frame to send.
       if (this.#gate) await this.#gate.confirmed(WAIT_SLACK_MS);
-      if (this.#destroyed.signal.aborted) return;
+      if (this.#isClosed) return;
       this.#destroyIn(LINGER_MS);
       await this.closeWrite(this.#closeCode);
     } catch (error) {
