@@ -428,7 +428,8 @@ export class Service {
     if (this.#state.name === "closed" || (kind === "http" && !this.#http)) return closeQuietly(socket);
     if (kind === "http") return await this.#http!.serve(socket);
     const httpPort = this.#context.addresses()?.http?.port;
-    await new TcpConnection(socket, { connections: this.connections, protocols: this.#protocols, httpPort }).serve();
+    await new TcpConnection(socket, { connections: this.connections, protocols: this.#protocols, httpPort })
+      .serve();
   }
 
   /** Connects a proxy of this daemon or of a standby, whose client is at `peer`. */

@@ -39,6 +39,15 @@ const SLOW_READER_FACTOR = 16;
 /** Reading the clock costs a tenth of a simple request, so the work budget is checked at intervals. */
 const FRAMES_PER_BUDGET_CHECK = 8;
 
+/** A frame at the gate. */
+interface HeldFrame {
+  readonly frame: string;
+  readonly delivery: Delivery | undefined;
+  isFinished: boolean;
+  /** The next frame, if it waits only in order not to overtake this one [P-200]. */
+  follower: HeldFrame | undefined;
+}
+
 export abstract class FramedConnection implements Connection, Channel {
   abstract readonly handler: ProtocolHandler;
   abstract readonly transport: "tcp" | "websocket";
@@ -58,6 +67,7 @@ export abstract class FramedConnection implements Connection, Channel {
   #gate: OutputGate | undefined;
   /** The size of the frames at the gate. */
   #heldBytes = 0;
+  #lastHeld: HeldFrame | undefined;
   /** Set while the read loop or the close sequence waits for the gate. */
   #released: PromiseWithResolvers<void> | undefined;
   /** The part of the outbox that is left over from earlier batches. */
@@ -154,28 +164,37 @@ export abstract class FramedConnection implements Connection, Channel {
 
   #hold(gate: OutputGate, frame: string, delivery: Delivery | undefined): void {
     this.#heldBytes += frame.length;
-    const finish = (text: string) => {
-      this.#heldBytes -= frame.length;
-      this.#enqueue(text);
-      this.#wakeFromGate();
-    };
+    const held: HeldFrame = { frame, delivery, isFinished: false, follower: undefined };
+    const follows = delivery?.mayBeEarly && gate.allowsEarlyOutput;
+    if (follows && this.#lastHeld) this.#lastHeld.follower = held;
+    this.#lastHeld = held;
     gate.hold({
       dueMs: delivery?.dueMs ?? Infinity,
       isPong: delivery?.isPong,
-      isBackground: delivery?.isBackground,
+      isBackground: delivery?.isBackground || follows,
       deliver: () => {
-        if (!this.#gate) return;
-        finish(frame);
-        delivery?.onSent?.();
+        for (let next: HeldFrame | undefined = held; next && !next.isFinished && this.#gate;) {
+          this.#finish(next, next.frame);
+          next.delivery?.onSent?.();
+          next = gate.allowsEarlyOutput ? next.follower : undefined;
+        }
       },
       giveUp: (fault) => {
-        if (!this.#gate) return;
+        if (!this.#gate || held.isFinished) return;
         // Once the term is over, the client resends its requests to the next active daemon.
         const replacement = gate.isClosed ? undefined : delivery?.replace?.(fault);
         if (replacement === undefined) this.abort(fault);
-        else finish(replacement);
+        else this.#finish(held, replacement);
       },
     });
+  }
+
+  #finish(held: HeldFrame, text: string): void {
+    held.isFinished = true;
+    if (this.#lastHeld === held) this.#lastHeld = undefined;
+    this.#heldBytes -= held.frame.length;
+    this.#enqueue(text);
+    this.#wakeFromGate();
   }
 
   /** Waits for the first request if necessary, because the client could not read another protocol [L-18]. */

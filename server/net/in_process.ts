@@ -46,9 +46,19 @@ export function connectInProcess(
   connections: Connections,
   createHandler: HandlerFactory,
   events: TransportEvents,
-  { shouldYield = (busyMs: number): boolean => busyMs > BUSY_MS_MAX, peer = "this process", isQueued = false } = {},
+  {
+    shouldYield = (busyMs: number): boolean => busyMs > BUSY_MS_MAX,
+    peer = "this process",
+    isQueued = false,
+  } = {},
 ): Transport {
-  const connection = new InProcessConnection(connections, createHandler, events, isQueued ? undefined : shouldYield, peer);
+  const connection = new InProcessConnection(
+    connections,
+    createHandler,
+    events,
+    isQueued ? undefined : shouldYield,
+    peer,
+  );
   return { send: (text) => connection.enqueue(text), close: () => connection.disconnect() };
 }
 
@@ -187,7 +197,11 @@ class InProcessConnection implements Connection, Channel {
         this.#connections.batch(() => this.#connections.remove(this));
         this.#events.onClose(undefined);
       });
-    this.#hold({ dueMs: this.#connections.clock.now() + RESPONSE_TIMEOUT_MS, deliver: notify, giveUp: notify });
+    this.#hold({
+      dueMs: this.#connections.clock.now() + RESPONSE_TIMEOUT_MS,
+      deliver: notify,
+      giveUp: notify,
+    });
   }
 
   #hold(output: Output): void {

@@ -24,13 +24,14 @@ export class Alarm {
     this.#ring = ring;
   }
 
-  /** Rings once at `dueMs`, instead of any earlier deadline. With Infinity, it does not ring. */
+  /** Moves the deadline. It rings at `dueMs`, or slightly before, and never with Infinity. */
   set(dueMs: number): void {
     this.#dueMs = dueMs;
     if (dueMs >= this.#timerMs) return;
+    const nowMs = this.#now();
     clearTimeout(this.#timer);
-    this.#timerMs = dueMs;
-    this.#timer = setTimeout(this.#onTimer, Math.min(Math.max(0, dueMs - this.#now()), TIMER_MS_MAX));
+    this.#timerMs = Math.min(dueMs, nowMs + TIMER_MS_MAX);
+    this.#timer = setTimeout(this.#onTimer, Math.max(0, this.#timerMs - nowMs));
   }
 
   /** Cancels the deadline, and also the timer, which would keep the process alive. */
@@ -40,8 +41,9 @@ export class Alarm {
   }
 
   readonly #onTimer = (): void => {
+    const hasMoved = this.#dueMs > this.#timerMs;
     this.#timerMs = Infinity;
-    if (this.#dueMs > this.#now()) return this.set(this.#dueMs);
+    if (hasMoved) return this.set(this.#dueMs);
     this.#dueMs = Infinity;
     this.#ring();
   };

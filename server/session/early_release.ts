@@ -21,5 +21,5 @@ export function mayForgetRelease({ nestedWaits }: LockTable, session: SessionLoc
   if (lock.entries.some(({ valueOpen }) => valueOpen)) return false;
   // A restored lock would seem to be held by someone who waits, and could close a cycle that does not exist.
   const isOwnerWaiting = lock.owner !== undefined && session.waitsOfOwner.has(lock.owner);
-  return !isOwnerWaiting && !lock.conversion && !nestedWaits.encloses(lock);
+  return !isOwnerWaiting && !nestedWaits.encloses(lock);
 }

@@ -45,7 +45,9 @@ export class Appender {
     if (timeoutMs !== POSTGRES.timeoutMsMin) return undefined;
     const [expected, chunk, head] = [when[0], then[0], then[1]];
     if (when.length !== 1 || then.length !== 2 || chunk?.do !== "put" || head?.do !== "put") return undefined;
-    if (expected?.key !== POSTGRES_KEYS.head || head.key !== expected.key || !expected.value) return undefined;
+    if (expected?.key !== POSTGRES_KEYS.head || head.key !== expected.key || !expected.value) {
+      return undefined;
+    }
     if (!identity || !this.#isKnown(identity)) return undefined;
     if (!this.#isPrepared) await this.connection.query(PREPARE_SESSION, [LOCK_TIMEOUT_MS]);
     this.#isPrepared = true;

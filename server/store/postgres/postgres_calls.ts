@@ -92,7 +92,9 @@ export class PostgresCalls implements KvCalls, Disposable {
   /** Supports the journal's transactions: at most one comparison and one delete, and only gets otherwise. */
   transact(transaction: Transaction, timeoutMs = this.#options.callMs): Promise<Outcome> {
     return this.#callTable(timeoutMs, async (link, statements) => {
-      if (this.#appender?.connection !== link.connection) this.#appender = new Appender(link.connection, statements);
+      if (this.#appender?.connection !== link.connection) {
+        this.#appender = new Appender(link.connection, statements);
+      }
       const appender = this.#appender;
       return await appender.tryAppend(transaction, timeoutMs) ??
         appender.learnFrom(await transactOn(link, statements, transaction, timeoutMs));
@@ -208,7 +210,9 @@ export class PostgresCalls implements KvCalls, Disposable {
       const hosts = this.#options.hosts.map(hostText).join(", ");
       // The server may be gone, or deposed. Closing the connection fails the statement.
       if (call.link) call.link.connection.close(text);
-      else call.result.reject(new KvFault(`PostgreSQL at ${hosts}: ${text}`, { ambiguous: false, reason: "failed" }));
+      else {call.result.reject(
+          new KvFault(`PostgreSQL at ${hosts}: ${text}`, { ambiguous: false, reason: "failed" }),
+        );}
     }
     this.#setAlarm();
   }

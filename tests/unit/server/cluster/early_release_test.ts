@@ -220,6 +220,23 @@ for (const [store, Store] of Object.entries(STORES)) {
     });
   }
 
+  Deno.test(`[P-200] ${store}: a release behind held output is answered with that output`, async () => {
+    await using fixture = await Fixture.start(new Store());
+    const peer = await holding(fixture);
+    await fixture.afterHeartbeat();
+    const first = fixture.store.stall();
+    await peer.send({ id: 3, op: "acquire", name: "b" });
+    await pause(SILENCE_MS);
+    await peer.send({ id: RELEASE, op: "release", lock: LOCK });
+    await pause(SILENCE_MS);
+
+    first[Symbol.dispose]();
+    using _second = fixture.store.stall();
+
+    const responses = await within(Promise.all([peer.receive(), peer.receive()]), 2_000);
+    deepEqual(responses.map((response) => response?.id), [3, RELEASE]);
+  });
+
   Deno.test(`[P-200] ${store}: sequential locks cost one commit each`, async () => {
     await using fixture = await Fixture.start(new Store());
     await using client = await connect(fixture.address.url);
