@@ -135,7 +135,7 @@ export class Locks {
   loseAll(details: LossDetails): void {
     this.forEach((lock) => lock.lose("session", details));
     this.#locks.clear();
-    this.briefWaits.stop();
+    this.briefWaits.stopIfIdle();
   }
 
   /** Removes a lock that has ended. */

@@ -6,7 +6,7 @@
 import { onAbort } from "./abort.ts";
 import { type Clock, keepingAlive } from "./clock.ts";
 import type { Requests } from "./connection.ts";
-import { type ConnectionError, type LockError, notConnected, sentence } from "./errors.ts";
+import { type LockError, notConnected, sentence } from "./errors.ts";
 import type { ConvertOptions } from "./lock.ts";
 import { TransientMap } from "./transient_map.ts";
 import type { InMs } from "../protocol/duration.ts";
@@ -16,8 +16,8 @@ export interface WaitingSession {
   readonly clock: Clock;
   readonly requests: Requests;
   readonly isConnected: boolean;
-  /** The error that ended the session, if any. */
-  readonly end: ConnectionError | undefined;
+  /** Whether the session has a timer running, so that another one keeps nothing alive for longer. */
+  readonly hasTimer: boolean;
   /** The error from the most recent rejected resume, if any. */
   readonly refusal: LockError | undefined;
 }
@@ -35,12 +35,12 @@ const READ_MS = 100;
  * because a timer for each release would add a third to the CPU time per lock.
  */
 export class BriefWaits {
-  readonly #session: Pick<WaitingSession, "clock" | "end">;
+  readonly #session: Pick<WaitingSession, "clock" | "hasTimer">;
   /** The deadline of each wait, earliest first. */
   readonly #deadlines = new TransientMap<() => void, number>();
   #disarm: (() => void) | undefined;
 
-  constructor(session: Pick<WaitingSession, "clock" | "end">) {
+  constructor(session: Pick<WaitingSession, "clock" | "hasTimer">) {
     this.#session = session;
   }
 
@@ -49,19 +49,25 @@ export class BriefWaits {
     return new Promise((resolve, reject) => {
       const expire = () => resolve(onDeadline());
       this.#deadlines.set(expire, this.#session.clock.now() + RESPONSE_MS);
-      if (!this.#disarm && !this.#session.end) this.#arm();
+      if (!this.#disarm) this.#arm();
       promise.then(() => {
-        this.#deadlines.delete(expire);
+        this.#remove(expire);
         resolve();
       }, (error) => {
-        this.#deadlines.delete(expire);
+        this.#remove(expire);
         reject(error);
       });
     });
   }
 
-  /** Stops the timer. Call it once the session has ended, which settles all waits. */
-  stop(): void {
+  #remove(expire: () => void): void {
+    this.#deadlines.delete(expire);
+    this.stopIfIdle();
+  }
+
+  /** Stops the timer if nothing needs it. Call it when the session ends. */
+  stopIfIdle(): void {
+    if (this.#deadlines.size > 0 || this.#session.hasTimer) return;
     this.#disarm?.();
     this.#disarm = undefined;
   }

@@ -195,6 +195,10 @@ export class Session implements ConnectionListener, LockSession {
     return this.#state.name === "open" || this.#state.name === "ended" ? this.#state.connection : undefined;
   }
 
+  get hasTimer(): boolean {
+    return this.#timer !== undefined && this.#state.name !== "ended";
+  }
+
   get isConnected(): boolean {
     return this.#connection !== undefined;
   }

@@ -17,6 +17,7 @@ import { checkWhenRead } from "./abort.ts";
 import { assert } from "./assert.ts";
 import { keepingAlive } from "./clock.ts";
 import {
+  type ConnectionError,
   invalidRequest,
   isDisconnect,
   LockError,
@@ -102,6 +103,8 @@ export const ON_RELEASE: WeakMap<Lock, () => void> = new WeakMap();
 export interface LockSession extends WaitingSession {
   readonly hello: Pick<HelloResponse, "session">;
   readonly omitsAdvice?: boolean | undefined;
+  /** The error that ended the session, if any. */
+  readonly end: ConnectionError | undefined;
   /** The renewal worker. Defined only with `liveness: "process"`. */
   readonly renewer: Renewer | undefined;
   /** Returns the time left on the session timer, and fires it if none is left. */

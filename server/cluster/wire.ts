@@ -8,7 +8,8 @@
  * - On the link, both sides send their status as JSON messages, several times a second.
  * - For a client, the standby sends the client's bytes as messages, and an empty message when the client has
  *   disconnected. A connection that ends without one has failed on the way. Responses are sent unframed.
- * - All proxies (`proxy.ts`) share one such connection (`multiplexer.ts`). With link version 1, each has its own.
+ * - All proxies (`proxy.ts`) share one such connection (`multiplexer.ts`). With link version 1, each has its
+ *   own.
  * - To call a standby, the active daemon sends a {@link CallNotice} on the link. The standby then opens a
  *   connection for the request and its result, so that a large result cannot delay the link's heartbeats.
  * - On PostgreSQL, a hello can carry a {@link PeerReport}, also after the term has ended. The response is the

@@ -40,7 +40,8 @@ const yieldToEventLoop = setImmediate;
 /**
  * Connects a client in this process; `events` receives the daemon's frames. `shouldYield` is called before
  * each batch of requests, with the time since the connection last yielded to the event loop. `peer` is the
- * address that the connection limits apply to. With `isQueued`, requests take turns with those of the sockets.
+ * address that the connection limits apply to. With `isQueued`, requests take turns with those of the
+ * sockets.
  */
 export function connectInProcess(
   connections: Connections,

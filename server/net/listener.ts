@@ -16,8 +16,8 @@ const ACCEPT_BACKOFF_MS = 10;
 /** The accept loop yields after this many connections, so a reconnect storm does not stall other clients. */
 const ACCEPTS_PER_POLL = 16;
 /**
- * How many connections join the fair queue in one of its rounds. With fewer, the last clients of a burst would
- * wait in the kernel until the first ones had nothing left to send.
+ * How many connections join the fair queue in one of its rounds. With fewer, the last clients of a burst
+ * would wait in the kernel until the first ones had nothing left to send.
  */
 const ACCEPTS_PER_ROUND = 1_024;
 /** Length of the accept queue. The kernel lowers it to `somaxconn`, see listen(2). */

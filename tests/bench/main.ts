@@ -72,7 +72,7 @@ function measure(
   workloads = WORKLOADS,
   slices = options.against ? FINE_SLICES : 1,
 ): Promise<Row[]> {
-  const selected = workloads.filter(({ title }) => new RegExp(options.only).test(title));
+  const selected = workloads.filter(({ title }) => new RegExp(options.workloads).test(title));
   return measureAt(systems, selected, { roundMs, slices });
 }
 
@@ -365,7 +365,7 @@ const { values: options, positionals } = parseArgs({
   allowPositionals: true,
   options: {
     against: { type: "string" },
-    only: { type: "string", default: "" },
+    workloads: { type: "string", default: "" },
     "round-ms": { type: "string" },
     locks: { type: "string", default: "1000000" },
     write: { type: "boolean", default: false },
@@ -380,8 +380,8 @@ const sections = positionals.length === 0
       fail(`Unknown section "${requested}". Expected one of: ${SECTIONS.map(({ name }) => name).join(", ")}.`)
   );
 if (!(roundMs > 0 && lockCount > 0)) fail("--round-ms and --locks must be positive numbers.");
-if (options.write && (options.against || options.only)) {
-  fail("--write cannot be combined with --against or --only.");
+if (options.write && (options.against || options.workloads)) {
+  fail("--write cannot be combined with --against or --workloads.");
 }
 if (options.against && positionals.some((name) => !COMPARING.includes(name))) {
   fail(`--against works only for these sections: ${COMPARING.join(", ")}.`);

@@ -97,7 +97,9 @@ export class GobDecoder {
   }
 }
 
-/** The clients of one program all choose the same id, and encoding its definition costs more than a request. */
+/**
+ * The clients of one program all choose the same id, and encoding its definition costs more than a request.
+ */
 let lastDefinition = { id: NaN, bytes: [] as Bytes };
 
 function requestDefinition(id: number): Bytes {

@@ -1,9 +1,9 @@
 /**
  * The shortcut for the usual commit, which replaces the head and adds one chunk.
  *
- * The general function makes its settings and reads the database's identity in every call, because a pooler can
- * change the backend at any time. A direct connection keeps its backend, so it needs both only once. Whatever
- * the shortcut does not commit is left to the function, which also finds out why.
+ * The general function makes its settings and reads the database's identity in every call, because a pooler
+ * can change the backend at any time. A direct connection keeps its backend, so it needs both only once.
+ * Whatever the shortcut does not commit is left to the function, which also finds out why.
  *
  * @module
  */

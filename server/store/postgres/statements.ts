@@ -1,6 +1,6 @@
 /**
- * All SQL of the store. Each statement is a transaction of its own, so a frozen daemon holds no row lock. Only
- * `append` needs session state, so a pooler may send each of the others to another backend.
+ * All SQL of the store. Each statement is a transaction of its own, so a frozen daemon holds no row lock.
+ * Only `append` needs session state, so a pooler may send each of the others to another backend.
  *
  * Source: PostgreSQL manual, "Transaction Isolation" and "Synchronous Replication".
  *
@@ -20,8 +20,8 @@ export interface TableStatements {
   /** Each value that is put has its own parameter, because the driver would send an array as hex text. */
   transact(putCount: number): string;
   /**
-   * Replaces the head and adds one chunk, at half the cost of the function. It changes no row unless the head,
-   * the table and the timeline are the expected ones. The session needs {@link PREPARE_SESSION}.
+   * Replaces the head and adds one chunk, at half the cost of the function. It changes no row unless the
+   * head, the table and the timeline are the expected ones. The session needs {@link PREPARE_SESSION}.
    */
   append(identity: { readonly tableOid: number; readonly timeline: number | undefined }): string;
   readonly list: string;

@@ -233,7 +233,7 @@ for (const [store, Store] of Object.entries(STORES)) {
     first[Symbol.dispose]();
     using _second = fixture.store.stall();
 
-    const responses = await within(Promise.all([peer.receive(), peer.receive()]), 2_000);
+    const responses = await within("both responses", Promise.all([peer.receive(), peer.receive()]), 2_000);
     deepEqual(responses.map((response) => response?.id), [3, RELEASE]);
   });
 
