@@ -238,6 +238,7 @@ export class Service {
       audit: throttledAudit(context.audit, resources.use(new Throttle())),
     });
     const batch = this.#batch;
+    const pause = () => context.poll.next();
     this.#timerLoop = new TimerLoop({ clock, timers, poll: context.poll, batch });
     this.gate = new OutputGate({ clock, timers, batch, term: replication });
     this.connections = new Connections({
@@ -248,7 +249,7 @@ export class Service {
       limits,
       loweredByMemory: context.loweredByMemory,
       descriptors: context.descriptors,
-      scheduler: new Scheduler(clock, () => context.poll.next()),
+      scheduler: new Scheduler(clock, pause),
       afterBatch: () => this.#afterBatch(),
       outputGate: this.gate,
       onBroken,
@@ -265,7 +266,7 @@ export class Service {
       jobs,
       administration: this.#createAdministration(),
       history: this.#startHistory(),
-      backups: new Backups({ sessions, records: jobs.records, serverName: context.serverName, log }),
+      backups: new Backups({ sessions, records: jobs.records, serverName: context.serverName, log, pause }),
     });
     const protocols = createProtocols(context, {
       sessions,
@@ -650,13 +651,12 @@ export class Service {
     };
     return {
       readiness,
-      metrics: (isVisible) =>
-        renderMetrics({
-          ...sources,
-          health: this.#health.latest,
-          jobs: this.#jobs.forMetrics(isVisible),
-          census: this.#locks.census(store.table.allRequests()),
-        }),
+      metrics: async (isVisible) => {
+        const census = this.#locks.census();
+        await forEachInSlices(store.table.allRequests(), census.count, () => this.#context.poll.next());
+        const jobs = this.#jobs.forMetrics(isVisible);
+        return renderMetrics({ ...sources, health: this.#health.latest, jobs, census });
+      },
     };
   }
 

@@ -67,6 +67,28 @@ export async function printData(text: string): Promise<boolean> {
   }
 }
 
+/** A listing shows its progress after this time, and then at this interval. */
+const PROGRESS_MS = 1_000;
+
+/** Collects a listing. If that takes long, a terminal shows how many `things` have been read so far. */
+export async function collect<T>(items: AsyncIterable<T>, things: string): Promise<T[]> {
+  const found: T[] = [];
+  let isShown = false;
+  const show = (text: string) => {
+    isShown = true;
+    pendingWrites = pendingWrites.then(() => write(2, `\r\x1b[K${text}`)).catch(() => {});
+  };
+  const showCount = () => show(`distrilock: Listing ${things}: ${found.length} so far.`);
+  const timer = isatty(2) ? setInterval(showCount, PROGRESS_MS) : undefined;
+  try {
+    for await (const item of items) found.push(item);
+    return found;
+  } finally {
+    clearInterval(timer);
+    if (isShown) show("");
+  }
+}
+
 /** Writes all of `text` to stdout (1) or stderr (2) without blocking the event loop. */
 async function write(to: 1 | 2, text: string): Promise<void> {
   for (let bytes = new TextEncoder().encode(text); bytes.length > 0;) {
@@ -214,8 +236,11 @@ export function table<H extends string>(
   rows: readonly { readonly [heading in H]?: string | undefined }[],
   { width }: TableOptions,
 ): string {
-  const columns = headings.map((heading) => [heading, ...rows.map((row) => row[heading] ?? "")]);
-  return layOut(columns.filter(([_heading, ...cells]) => cells.some((cell) => cell !== "")), width);
+  const used = headings.filter((heading) => rows.some((row) => row[heading]));
+  return layOut(
+    used.map((heading) => [heading as string].concat(rows.map((row) => row[heading] ?? ""))),
+    width,
+  );
 }
 
 /** The last column holds free text, and shrinks to this width before other columns are truncated. */
@@ -234,7 +259,7 @@ const LAST_WIDTH_MIN = 8;
  * ```
  */
 export function layOut(columns: readonly (readonly string[])[], widthMax: number = Infinity): string {
-  const widths = columns.map((column) => Math.max(...column.map((cell) => cell.length)));
+  const widths = columns.map((column) => column.reduce((width, cell) => Math.max(width, cell.length), 0));
   const totalWidth = () => widths.reduce((sum, width) => sum + width, 2 * (widths.length - 1));
   for (let excess = totalWidth() - widthMax; excess > 0; excess--) {
     const last = widths.length - 1;

@@ -18,6 +18,7 @@ import { checkNesting } from "./nesting.ts";
 import { durationText } from "../protocol/duration.ts";
 import {
   age,
+  collect,
   cycleText,
   explanationText,
   partyTable,
@@ -34,7 +35,7 @@ import { readServers, withClient, withClientOf } from "./session.ts";
 export async function ls(args: ParsedArgs): Promise<void> {
   const [name] = args.operands;
   await withClient(args, async (client) => {
-    const states = await collect(client.list({ name }));
+    const states = await collect(client.list({ name }), "locks");
     if (states.length === 0) {
       const problem = name === undefined ? "are visible to you" : `match "${name}"`;
       printMessage(`No active locks ${problem}.${patternHint(name)}`);
@@ -83,7 +84,7 @@ function readValue(client: Client, name: string): Promise<ValueBlock | undefined
 /** Lists the sessions, connected or detached. */
 export async function sessions(args: ParsedArgs): Promise<void> {
   await withClient(args, async (client) => {
-    const found = await collect(client.administrator.sessions());
+    const found = await collect(client.administrator.sessions(), "sessions");
     await printResult(args, found, (tableOptions) => sessionTable(found, tableOptions), client.now());
   });
 }
@@ -103,12 +104,6 @@ function sessionTable(found: readonly SessionState[], tableOptions: TableOptions
   }));
   const headings = ["SESSION", "STATE", "FOR", "ENDS", "LOCKS", "WAITS", "CLIENT", "TRANSPORT"] as const;
   return table(headings, rows, tableOptions);
-}
-
-async function collect<T>(items: AsyncIterable<T>): Promise<T[]> {
-  const found = [];
-  for await (const item of items) found.push(item);
-  return found;
 }
 
 /** Prints lock events until the client closes or stdout is closed. */

@@ -59,7 +59,7 @@ import {
 import { checkRequest } from "../protocol/codec.ts";
 import { warnOfUnits } from "./host.ts";
 import { type Duration, durationMs, type InMs, inMs } from "../protocol/duration.ts";
-import { BACKUP_CHUNK_BYTES, BREAK_LOCKS_MAX } from "../protocol/limits.ts";
+import { BACKUP_CHUNK_BYTES, BREAK_LOCKS_MAX, LIST_NAMES_MAX } from "../protocol/limits.ts";
 import type {
   BackupSummary,
   ExplainedName,
@@ -882,7 +882,8 @@ export class Client extends Requester implements AsyncDisposable {
    */
   async *list(options: ListOptions = {}): AsyncGenerator<NameState, void, undefined> {
     const { prefix, name } = checkedOptions(options, ["prefix", "name"]);
-    for await (const page of pages(this.#failover, "list", { prefix, name })) yield* page.names;
+    const fields = { prefix, name, limit: LIST_NAMES_MAX };
+    for await (const page of pages(this.#failover, "list", fields)) yield* page.names;
   }
 
   /**
@@ -1124,7 +1125,9 @@ export class Administrator {
    * Iterates over the server's sessions by id. Results are paginated, so concurrent changes may be missed.
    */
   async *sessions(): AsyncGenerator<SessionState, void, undefined> {
-    for await (const page of pages(this.#failover, "sessions", {})) yield* page.sessions;
+    for await (const page of pages(this.#failover, "sessions", { limit: LIST_NAMES_MAX })) {
+      yield* page.sessions;
+    }
   }
 
   /**

@@ -215,9 +215,10 @@ export class Dispatcher {
       case "explain":
         return store.explain(session, request, command.name);
       case "list": {
-        const { prefix, after = "", limit } = command;
+        const { after = "", limit } = command;
         const [pattern, mayRead] = [new NamePattern(command.name ?? "*"), visibleTo(caller.access)];
         const isVisible = (name: string) => pattern.matches(name) && mayRead(name);
+        const prefix = pattern.prefix.startsWith(command.prefix) ? pattern.prefix : command.prefix;
         return store.list(session, request, { prefix, after, limit, isVisible });
       }
       case "watch":

@@ -10,11 +10,14 @@ import { isSubtreeName, withoutSlot } from "../lock/internal_names.ts";
 import type { LockTable } from "../lock/table.ts";
 import type { Log } from "../runtime/log.ts";
 import { Refusal, refuse } from "../runtime/refusal.ts";
+import { forEachInSlices, ITEMS_PER_SLICE } from "../runtime/slices.ts";
+import { SortedKeys } from "../runtime/sorted_keys.ts";
 import type { JobStore } from "../jobs/records.ts";
 import { auditFields, type Caller } from "../session/session.ts";
 import type { Sessions } from "../session/sessions.ts";
 import { pauseMsFor, UNKNOWN_GRACE_MS } from "../store/recovery.ts";
 import { floorAfterLoss } from "../store/token_floor.ts";
+import type { ExportedValue } from "../store/values.ts";
 import { type Backup, BACKUP_BYTES_MAX, decodeBackup, encodeBackup } from "./format.ts";
 
 /** How many held locks a response names. */
@@ -22,11 +25,16 @@ const HELD_NAMES_MAX = 100;
 
 type Response<O extends "backup" | "restore"> = Omit<ResponseByOperation[O], "id" | "ok">;
 
+/** The content of a backup, as far as it must be read at one moment. */
+type Snapshot = Omit<Backup, "held" | "values"> & { held: string[]; values: Iterable<ExportedValue> };
+
 export interface BackupsOptions {
   readonly sessions: Sessions;
   readonly records: JobStore;
   readonly serverName: string;
   readonly log: Log;
+  /** Lets other clients run. */
+  readonly pause: () => Promise<void>;
 }
 
 export class Backups {
@@ -61,7 +69,7 @@ export class Backups {
   /** Returns one chunk of the file. Offset 0 takes a new backup. */
   async #download(caller: Caller, { offset }: Checked<"backup">): Promise<Response<"backup">> {
     if (offset === 0) {
-      const backup = this.#read();
+      const backup = await finishSnapshot(this.#snapshot(), this.#options.pause);
       this.#downloads.set(caller, { file: await encodeBackup(backup), summary: summarize(backup) });
       this.#audit("store.backup", caller, backup);
     }
@@ -93,19 +101,19 @@ export class Backups {
     return { summary: summarize(backup), recovery: this.#options.sessions.store.recovery.status };
   }
 
-  #read(): Backup {
-    const { sessions, sessions: { clock, store }, records, serverName: server } = this.#options;
+  #snapshot(): Snapshot {
+    const { sessions: { clock, store }, records, serverName: server } = this.#options;
     if (!store.available) refuse("STORE_UNAVAILABLE", "The store is unavailable. Retry later.");
     const held = heldNames(store.table);
-    const [token, values, jobs] = [store.raiseTokens(0), [...store.values.export()], records.list()];
-    const pauseMs = pauseMsFor([...sessions.all()].map(({ locks }) => locks));
+    const [token, values, jobs] = [store.raiseTokens(0), store.values.export(), records.list()];
+    const pauseMs = pauseMsFor(Array.from(this.#options.sessions.all(), ({ locks }) => locks));
     return { server, created: Math.round(clock.wallMs()), token, pauseMs, held, values, jobs };
   }
 
   #restore(backup: Backup, { force, upToDate, tokensAbove = 0 }: Checked<"restore">): void {
     const { sessions: { clock, store }, records } = this.#options;
     if (tokensAbove > FLOOR_MAX) refuse("BAD_REQUEST", `Cannot restore: "tokensAbove" exceeds ${FLOOR_MAX}.`);
-    checkTarget(this.#read(), backup);
+    checkTarget(this.#snapshot(), backup);
     if (backup.held.length > 0 && !force) {
       const names = listNames(backup.held);
       refuse(
@@ -133,19 +141,37 @@ export class Backups {
   }
 }
 
+/** Returns the held names in no order. A semaphore's name is repeated for each slot. */
 function heldNames({ resources }: LockTable): string[] {
-  const held = [...resources.values()].filter(({ held, name }) => held.size > 0 && !isSubtreeName(name));
-  return [...new Set(held.map(({ name }) => withoutSlot(name)))].sort();
+  const names: string[] = [];
+  resources.forEach(({ held, name, slot }) => {
+    if (held.size > 0 && !isSubtreeName(name)) names.push(slot === 0 ? name : withoutSlot(name));
+  });
+  return names;
+}
+
+/** Does the slow part of a backup in slices: sorts the held names, and encodes the names of the values. */
+async function finishSnapshot(snapshot: Snapshot, pause: () => Promise<void>): Promise<Backup> {
+  const names = new SortedKeys(() => snapshot.held);
+  const held: string[] = [];
+  let page: string[];
+  do {
+    await pause();
+    page = names.first(ITEMS_PER_SLICE, { after: held.at(-1) ?? "", accepts: () => true });
+    held.push(...page);
+  } while (page.length === ITEMS_PER_SLICE);
+  const values: ExportedValue[] = [];
+  await forEachInSlices(snapshot.values, (value) => values.push(value), pause);
+  return { ...snapshot, held, values };
 }
 
 /** Throws unless the target is empty, or has only what an interrupted restore of this backup has left. */
-function checkTarget(target: Backup, backup: Backup): void {
-  if (target.held.length > 0) {
-    refuse(
-      "BUSY",
-      `Cannot restore: the server has locks in use: ${listNames(target.held)}. Stop its clients.`,
-    );
+function checkTarget(snapshot: Snapshot, backup: Backup): void {
+  if (snapshot.held.length > 0) {
+    const names = listNames([...new Set(snapshot.held)]);
+    refuse("BUSY", `Cannot restore: the server has locks in use: ${names}. Stop its clients.`);
   }
+  const target = { ...snapshot, values: [...snapshot.values] };
   const itemsOf = ({ values, jobs }: Backup) =>
     [...values.map(([file, { text }]) => [file, text]), ...jobs.map(({ record }) => record)].map((item) =>
       JSON.stringify(item)

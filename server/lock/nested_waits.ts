@@ -21,7 +21,15 @@ import {
   waitEntriesOf,
   type Waiter,
 } from "./request.ts";
-import { BlockerWalk, type CycleStep, isAnyOf, SEARCH_STEPS_MAX, trace, waitsOf } from "./wait_graph.ts";
+import {
+  BlockerWalk,
+  type CycleStep,
+  isAnyOf,
+  isDeadEnd,
+  SEARCH_STEPS_MAX,
+  trace,
+  waitsOf,
+} from "./wait_graph.ts";
 
 /** How long every wait of a cycle must have lasted before the cycle is reported. */
 export const LASTING_CYCLE_MS = 5_000;
@@ -95,7 +103,8 @@ export class NestedWaits {
     if (newcomer.isTry || !newcomer.enclosing?.some(({ proven }) => proven)) return undefined;
     if (!this.#canBeWaitedFor(newcomer)) return undefined;
     this.add(newcomer);
-    const cycle = new CycleSearch((blocker) => this.#provenWaits(blocker, newcomer)).from(newcomer);
+    const edges: Edges = (blocker) => this.#provenWaits(blocker, newcomer);
+    const cycle = isDeadEnd(newcomer, edges) ? undefined : new CycleSearch(edges).from(newcomer);
     this.remove(newcomer);
     return cycle;
   }

@@ -37,8 +37,11 @@ export class EntryList<E extends Queueable<E>> implements Iterable<E> {
   first: E | undefined = undefined;
   last: E | undefined = undefined;
   size = 0;
-  /** Where the next search starts. Consecutive inserts usually come from one client and belong together. */
-  #inserted: E | undefined;
+  /**
+   * Where a search starts: the entry of each priority that was inserted last, or one of its neighbours.
+   * Created for the first entry that is not appended.
+   */
+  #inserted: Map<number, E> | undefined;
 
   /** Appends an entry, which must not be in any list. */
   push(entry: E): void {
@@ -51,18 +54,34 @@ export class EntryList<E extends Queueable<E>> implements Iterable<E> {
    */
   insert(entry: E): void {
     const { request } = entry;
-    if (!this.last || isAhead(this.last.request, request)) return this.push(entry);
-    let before = this.#inserted;
-    while (before && !isAhead(before.request, request)) before = before.previous;
-    let after = before ? before.next : this.first;
-    while (after && isAhead(after.request, request)) after = after.next;
-    this.#link(entry, after?.previous, after);
-    this.#inserted = entry;
+    if (!this.last || isAhead(this.last.request, request)) this.push(entry);
+    else {
+      let before = this.#startFor(request.priority);
+      while (before && !isAhead(before.request, request)) before = before.previous;
+      let after = before ? before.next : this.first;
+      while (after && isAhead(after.request, request)) after = after.next;
+      this.#link(entry, after?.previous, after);
+    }
+    this.#inserted?.set(request.priority, entry);
+  }
+
+  /** Returns an entry of this priority, or else of the next higher one. */
+  #startFor(priority: number): E | undefined {
+    const inserted = this.#inserted ??= new Map([...this].map((entry) => [entry.request.priority, entry]));
+    if (inserted.has(priority)) return inserted.get(priority);
+    let nearest = Infinity;
+    for (const other of inserted.keys()) if (other > priority) nearest = Math.min(nearest, other);
+    return inserted.get(nearest);
   }
 
   /** Removes an entry, which must be in this list. */
   remove(entry: E): void {
-    if (entry === this.#inserted) this.#inserted = entry.previous;
+    const { priority } = entry.request;
+    if (this.#inserted?.get(priority) === entry) {
+      const neighbour = [entry.previous, entry.next].find((other) => other?.request.priority === priority);
+      if (neighbour) this.#inserted.set(priority, neighbour);
+      else this.#inserted.delete(priority);
+    }
     if (entry.previous) entry.previous.next = entry.next;
     else this.first = entry.next;
     if (entry.next) entry.next.previous = entry.previous;

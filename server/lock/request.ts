@@ -23,6 +23,7 @@ import { ChurnMap } from "../runtime/churn_map.ts";
 import type { Timed } from "../runtime/deadlines.ts";
 import type { Quotas } from "../runtime/quotas.ts";
 import { getOrCreate } from "../runtime/portable.ts";
+import { SortedKeys } from "../runtime/sorted_keys.ts";
 import type { Acquire, SessionId, SessionParams } from "./commands.ts";
 import { isKeptSession, publicSessionId } from "./minimum_hold.ts";
 import { union } from "./mode.ts";
@@ -354,14 +355,34 @@ export class SessionLocks {
   /** Records that a request or conversion begins to wait. */
   addWait(waiter: Waiter): void {
     this.waiterCount++;
-    addTo(this.waitsOfOwner, requestOf(waiter).command.owner, waiter);
+    const { owner } = requestOf(waiter);
+    if (owner === undefined) return;
+    const waits = getOrCreate(this.waitsOfOwner, owner, () => new Set<Waiter>());
+    if (waits.size === 1) countBranching(waits, 1);
+    if (waits.size > 0) countBranching([waiter], 1);
+    waits.add(waiter);
   }
 
   /** Records that a wait is over. */
   removeWait(waiter: Waiter): void {
     this.waiterCount--;
-    removeFrom(this.waitsOfOwner, requestOf(waiter).command.owner, waiter);
+    const { owner } = requestOf(waiter);
+    if (owner === undefined) return;
+    const waits = this.waitsOfOwner.get(owner)!;
+    removeFrom(this.waitsOfOwner, owner, waiter);
+    if (waits.size > 0) countBranching([waiter], -1);
+    if (waits.size === 1) countBranching(waits, -1);
   }
+}
+
+/** Whether a waiter is a request for one name, other than a semaphore. */
+export function isSingleName(waiter: Waiter): waiter is LockRequest {
+  return waiter instanceof LockRequest && waiter.command.names.length === 1 && !waiter.command.slots;
+}
+
+/** Updates {@link Resource.branchingCount}. */
+function countBranching(waiters: Iterable<Waiter>, change: 1 | -1): void {
+  for (const waiter of waiters) if (isSingleName(waiter)) waiter.entry.resource.branchingCount += change;
 }
 
 /** Adds a value to a multimap. Does nothing if the key is undefined. */
@@ -403,6 +424,8 @@ export class Resource {
   yielding: Set<QueueEntry> | undefined = undefined;
   /** Created lazily, because most names are never contended. */
   queue: WaitQueue<QueueEntry> | undefined = undefined;
+  /** The number of single-name waiters whose owner has other waits too. */
+  branchingCount = 0;
   /** The holders per mode. Created for the second holder; until then, `heldModes` is enough. */
   #counts: Record<Mode, number> | undefined;
   /** Built on the first search of a long holder list. */
@@ -590,6 +613,14 @@ const NO_SLOTS: readonly Resource[] = [];
 /** A store's resources by internal name, with an index of each semaphore's slots. */
 export class Resources extends ChurnMap<string, Resource> {
   readonly #slots = new Map<string, (Resource | undefined)[]>();
+  /** The names in order, without slot suffixes. */
+  readonly names: SortedKeys = new SortedKeys(() => {
+    const names = [...this.#slots.keys()];
+    this.forEach(({ name, slot }) => {
+      if (slot === 0) names.push(name);
+    });
+    return names;
+  });
 
   /** Whether nobody holds or waits for the name or any of its slots. */
   isUnused(name: string): boolean {
@@ -600,6 +631,7 @@ export class Resources extends ChurnMap<string, Resource> {
   create(name: string, account?: string): Resource {
     const resource = new Resource(name, account, this);
     this.set(name, resource);
+    this.names.added(resource.slot === 0 ? name : withoutSlot(name));
     if (resource.slot > 0) getOrCreate(this.#slots, withoutSlot(name), () => [])[resource.slot] = resource;
     return resource;
   }
@@ -609,6 +641,7 @@ export class Resources extends ChurnMap<string, Resource> {
     if (!empty) return false;
     const wasListed = this.delete(name);
     if (!wasListed) return false;
+    this.names.deleted();
     if (slot === 0) return true;
     const slots = this.#slots.get(withoutSlot(name))!;
     slots[slot] = undefined;

@@ -1,37 +1,22 @@
 /**
- * Builds what a store reports: effects for sessions, lock events for watches, limit errors, the holders and
- * waiters of a name, and explanations of who waits for whom.
+ * Builds what a lock table reports: effects for sessions, and lock events for watches.
  *
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
-import {
-  BLOCKED_BY_MAX,
-  CYCLE_PARTIES_MAX,
-  EXPLAIN_PARTIES_MAX,
-  LIST_PAGE_PARTIES_MAX,
-} from "../../client/protocol/limits.ts";
+import { BLOCKED_BY_MAX, CYCLE_PARTIES_MAX } from "../../client/protocol/limits.ts";
 import type {
   CycleParty,
-  ExplainedHolder,
-  ExplainedName,
-  ExplainedWaiter,
   Fenced,
   HeldLock,
   HistoryBlocker,
   LossReason,
-  NameState,
   Party,
-  PartyRef,
 } from "../../client/protocol/messages.ts";
-import type { Mode } from "../../client/protocol/modes.ts";
 import { clientText } from "../../client/protocol/text.ts";
-import type { Quotas } from "../runtime/quotas.ts";
 import { take } from "../runtime/portable.ts";
 import type { Admitter } from "./admission.ts";
 import type {
-  Acquire,
-  Convert,
   EffectSink,
   Ending,
   Granted,
@@ -42,31 +27,20 @@ import type {
   SessionId,
 } from "./commands.ts";
 import { maxHoldEndMs, minimumHoldEndMs } from "./expiry.ts";
-import type { NestedWaits } from "./nested_waits.ts";
 import { endingOf } from "./observer.ts";
-import { enclosingSubtrees, isRelated, pathAt, publicGrants } from "./paths.ts";
+import { pathAt, publicGrants } from "./paths.ts";
 import { isSubtreeName, slotOf, withoutSlot, withoutSubtreeSuffix } from "./internal_names.ts";
-import { publicName, slotsOf } from "./slots.ts";
+import { publicName } from "./slots.ts";
 import {
   Conversion,
   type LockRequest,
-  metadataBytes,
   type QueueEntry,
   requestOf,
   type Resource,
-  type Resources,
-  type SessionLocks,
   waitEntriesOf,
   type Waiter,
 } from "./request.ts";
-import {
-  blockersAt,
-  blockersOf,
-  type Cycle,
-  type CycleStep,
-  SEARCH_STEPS_MAX,
-  waitsOf,
-} from "./wait_graph.ts";
+import { blockersOf, type Cycle, type CycleStep, SEARCH_STEPS_MAX } from "./wait_graph.ts";
 
 /**
  * Emits the effects and events of one table. The methods that refuse a waiter return how its wait has ended.
@@ -237,7 +211,7 @@ export function toFenced({ resource: { name }, token, value, request: { command 
   return value === undefined ? { name, token } : { name, token, value };
 }
 
-function errorPrefix(waiter: Waiter): string {
+export function errorPrefix(waiter: Waiter): string {
   if (!(waiter instanceof Conversion)) return `Cannot lock ${describeRequest(waiter)}`;
   const { entry: { resource, mode: from }, mode } = waiter;
   return `Cannot convert "${resource.name}" from ${from} to ${mode}`;
@@ -341,73 +315,6 @@ export function wallTime(ms: number, epochMs: number): number | undefined {
   return ms === Infinity ? undefined : Math.round(epochMs + ms);
 }
 
-/** Describes a name, listing up to `limit` holders and up to `limit` waiters. */
-export function nameState(all: Resources, name: string, limit: number, epochMs: number): NameState {
-  return stateOf(all.withSlots(name), name, limit, epochMs);
-}
-
-/** Like {@link nameState}, for a caller that has already looked up the name's resources. */
-export function stateOf(
-  resources: readonly Resource[],
-  name: string,
-  limit: number,
-  epochMs: number,
-): NameState {
-  const heldCount = resources.reduce((sum, { held }) => sum + held.size, 0);
-  const waitingCount = resources[0]?.waiting ?? 0;
-  const held = shownHolders(resources, limit).map((entry) => partyOf(entry, epochMs));
-  const waiting = take(pendingEntries(resources), limit).map((entry) => partyOf(entry, epochMs));
-  const slots = slotsOf(resources);
-  return { name, held, waiting, heldCount, waitingCount, ...(slots === undefined ? {} : { slots }) };
-}
-
-/**
- * Returns up to `limit` holders. The result always includes a non-NL holder with the highest token, if any,
- * because callers use the list to determine whether the name is free and who holds it.
- */
-function shownHolders(found: readonly Resource[], limit: number): QueueEntry[] {
-  const shown = take(heldEntries(found), limit);
-  let newest: QueueEntry | undefined;
-  // Plain loops, because a generator is too slow for a name with 100,000 holders.
-  for (const { held } of found) {
-    for (const entry of held) {
-      if (entry.token > (newest?.token ?? 0) && entry.mode !== "NL") newest = entry;
-    }
-  }
-  return newest && !shown.includes(newest) ? shown.with(-1, newest) : shown;
-}
-
-/** Returns the waiters for a name and its slots, which are all queued on the name itself. */
-function pendingEntries([first]: readonly Resource[]): Iterable<QueueEntry> {
-  return first?.queue?.inOrder() ?? [];
-}
-
-/**
- * Lists up to `limit` distinct path locks on the ancestors and descendants of a name, with NL holders last.
- * `epochMs` is the Unix time in milliseconds at monotonic zero.
- */
-export function pathHolders(
-  resources: Resources,
-  name: string,
-  { limit, epochMs }: { readonly limit: number; readonly epochMs: number },
-): Party[] {
-  const found: QueueEntry[] = [];
-  const inNl: QueueEntry[] = [];
-  const parties = () => [...found, ...inNl].slice(0, limit).map((entry) => partyOf(entry, epochMs));
-  const seen = new Set<LockRequest>();
-  for (const subtree of enclosingSubtrees(name)) {
-    for (const { request } of resources.get(subtree)?.held ?? []) {
-      if (seen.has(request)) continue;
-      seen.add(request);
-      const entry = request.entries.find(({ resource }) => isRelated(resource.name, name));
-      if (entry?.mode === "NL") inNl.push(entry);
-      else if (entry) found.push(entry);
-      if (found.length === limit) return parties();
-    }
-  }
-  return parties();
-}
-
 /** Removes duplicates, which arise when a multi-name lock is found through more than one of its names. */
 export function distinct(parties: readonly Party[]): Party[] {
   return [...new Map(parties.map((party) => [`${party.session} ${party.request}`, party])).values()];
@@ -447,266 +354,10 @@ function describeBlockers(blockedBy: readonly Party[], session: string): string 
 }
 
 /** Formats a request for a message: `"a", "b" and 3 more in EX mode`, or `2 of 5 slots of "a"`. */
-function describeRequest(
+export function describeRequest(
   { command: { names: all, paths: names = all, mode, slots, take } }: Pick<LockRequest, "command">,
 ): string {
   if (slots !== undefined) return `${take} of ${slots} slots of "${names[0]}"`;
   const shown = names.slice(0, 2).join('", "');
   return `"${shown}"${names.length > 2 ? ` and ${names.length - 2} more` : ""} in ${mode} mode`;
-}
-
-/** The limits that a store enforces. */
-export interface LockTableLimits {
-  /** Held and awaited names per session, combined. */
-  readonly locksPerSessionMax: number;
-  /** Distinct names in use across all sessions. Absent if the store needs no file per name. */
-  readonly lockFilesMax?: number;
-  /** Held and awaited names across all sessions, counted once per request. */
-  readonly locksMax?: number;
-  /** The capacity of the quotas for values and for long names and metadata. */
-  readonly dataBytesMax?: number;
-}
-
-/**
- * Checks a new request against the account's quota and the session's limit. `used` counts the names of all
- * sessions.
- */
-export function refuseLock(
-  session: { readonly names: number; readonly account: string },
-  command: Acquire,
-  { locksPerSessionMax }: LockTableLimits,
-  used: Quotas,
-): Fault | undefined {
-  const refusal = used.refusal(session.account, command.names.length);
-  if (refusal) {
-    const message = `Cannot lock "${command.names[0]}": too many locks and waits; ${refusal}.`;
-    return { code: "LIMIT", message };
-  }
-  if (session.names + command.names.length <= locksPerSessionMax) return undefined;
-  const message = `Cannot lock "${command.names[0]}": the session would exceed --locks-per-session-max ` +
-    `(${session.names} of ${locksPerSessionMax} names in use, ${command.names.length} requested).`;
-  return { code: "LIMIT", message };
-}
-
-/** Checks a new request's names and metadata against the account's quota [P-146]. */
-export function refuseMetadata(
-  { account }: { readonly account: string },
-  command: Acquire,
-  used: Quotas,
-): Fault | undefined {
-  const bytes = metadataBytes(command);
-  const refusal = bytes > 0 ? used.refusal(account, bytes) : undefined;
-  if (refusal === undefined) return undefined;
-  const message = `Cannot lock "${
-    command.names[0]
-  }": no space is left for long names and metadata; ${refusal}.`;
-  return { code: "LIMIT", message };
-}
-
-/**
- * Checks an acquire whose id is in use, or is not the session's highest so far. That is only valid as a retry
- * of the `existing` request. `isConversionId` is true if a conversion has the id.
- */
-export function refuseRepeat(
-  command: Acquire,
-  existing: Pick<LockRequest, "command"> | undefined,
-  { isConversionId }: { readonly isConversionId: boolean },
-): Fault | undefined {
-  const subject = `Cannot lock "${command.names[0]}" with request id ${command.request}`;
-  if (!existing && isConversionId) {
-    return { code: "BAD_REQUEST", message: `${subject}: the id is in use for a conversion.` };
-  }
-  if (!existing) {
-    const fault = "the request has already finished, or the id is out of order";
-    return { code: "NOT_HELD", message: `${subject}: ${fault}. Use a higher id.` };
-  }
-  const { mode, slots } = existing.command;
-  if (mode === command.mode && slots === command.slots && hasSameNames(existing.command, command)) {
-    return undefined;
-  }
-  return { code: "BAD_REQUEST", message: `${subject}: the id is in use for ${describeRequest(existing)}.` };
-}
-
-/** Whether two acquires request the same names, in any order. */
-export function hasSameNames(one: Acquire, other: Acquire): boolean {
-  return one.names.toSorted().join("\n") === other.names.toSorted().join("\n");
-}
-
-/** Builds the error for a waiter that a newer request replaces. */
-export function superseded(waiter: LockRequest): Fault {
-  return { code: "SUPERSEDED", message: `${errorPrefix(waiter)}: a newer request has superseded this one.` };
-}
-
-/** Returns an error if the lock cannot be converted. `isUsed` is true if the request id is already taken. */
-export function refuseConversion(
-  held: LockRequest,
-  { request, mode }: Convert,
-  { isUsed, now }: { readonly isUsed: boolean; readonly now: number },
-): Fault | undefined {
-  const subject = `Cannot convert ${nameOf(held)} to ${mode}`;
-  if (!held.conversion && isUsed) {
-    return { code: "BAD_REQUEST", message: `${subject}: request id ${request} is already in use.` };
-  }
-  if (held.entries.length > 1 || held.command.slots !== undefined) {
-    return { code: "BAD_REQUEST", message: `${subject}: not supported for ${describeKind(held)}.` };
-  }
-  const keptMs = Math.ceil(minimumHoldEndMs(held) - now);
-  if (mode === "NL" && keptMs > 0) {
-    return { code: "BAD_REQUEST", message: `${subject} during its minimum hold. Retry in ${keptMs} ms.` };
-  }
-  if (!held.conversion) return undefined;
-  return { code: "BAD_REQUEST", message: `${subject}: a conversion to ${held.conversion.mode} is pending.` };
-}
-
-/** Returns an error unless a lock held in `mode` is allowed to set a value. */
-export function refuseValue(held: LockShape, mode: Mode): Fault | undefined {
-  const subject = `Cannot set the value of ${nameOf(held)}`;
-  if (held.entries.length > 1 || held.command.slots !== undefined) {
-    return { code: "BAD_REQUEST", message: `${subject}: not supported for ${describeKind(held)}.` };
-  }
-  if (mode === "PW" || mode === "EX") return undefined;
-  return { code: "BAD_REQUEST", message: `${subject}: requires PW or EX mode, but it is held in ${mode}.` };
-}
-
-/** The fields that distinguish plain, multi-name, path and semaphore locks. */
-interface LockShape {
-  readonly entries: { readonly length: number };
-  readonly command: Pick<Acquire, "names" | "paths" | "slots">;
-}
-
-/** Formats a lock's name for a message, as the client requested it. */
-function nameOf({ command: { names, paths = names } }: LockShape): string {
-  return paths.length > 1 ? `the lock on "${paths[0]}" and others` : `"${paths[0]}"`;
-}
-
-/** Names the kind of a lock that supports neither conversions nor values. */
-function describeKind({ entries, command: { paths, slots } }: LockShape): string {
-  if (slots !== undefined) return "a semaphore";
-  return paths ? "a path lock" : `a lock on ${entries.length} names`;
-}
-
-/** The input of {@link explain}. */
-export interface ExplanationOptions {
-  readonly resources: Resources;
-  readonly nestedWaits: Pick<NestedWaits, "inside">;
-  /** Unix time in milliseconds at monotonic zero. */
-  readonly epochMs: number;
-  /** Maximum number of names in the result. */
-  readonly namesMax: number;
-  /** The mode in which other processes hold a name. */
-  readonly external: (name: string) => Mode | null;
-}
-
-/**
- * Explains why requests for a name are waiting. Lists the name's holders and waiters, then the names that
- * those holders are waiting for, and so on, breadth first.
- */
-export function explain(name: string, options: ExplanationOptions): ExplainedName[] {
-  const { resources, nestedWaits, epochMs, namesMax, external } = options;
-  const names = new Set([name, ...enclosingSubtrees(name).filter((each) => resources.has(each))]);
-  const explained: ExplainedName[] = [];
-  let parties = 0;
-  const visited = new Set<SessionLocks | string>();
-  // Set iteration also visits the names that the loop adds.
-  for (const each of names) {
-    const found = resources.withSlots(each);
-    const holders = shownHolders(found, EXPLAIN_PARTIES_MAX);
-    const nested = holders.map(({ request }) => take(nestedWaits.inside(request), BLOCKED_BY_MAX));
-    const state = explainHolders(
-      found,
-      holders,
-      nested,
-      nameState(resources, each, EXPLAIN_PARTIES_MAX, epochMs),
-    );
-    explained.push({ ...state, external: external(each) });
-    parties += state.held.length + state.waiting.length;
-    if (explained.length === namesMax || parties >= LIST_PAGE_PARTIES_MAX) break;
-    for (const next of nested.flat().flatMap((waiter) => [...namesOf(waiter)])) names.add(next);
-    for (const next of blockingNames(found, holders, visited)) names.add(next);
-  }
-  return explained;
-}
-
-function explainHolders(
-  found: readonly Resource[],
-  holders: readonly QueueEntry[],
-  nestedByHolder: readonly (readonly Waiter[])[],
-  state: NameState,
-): Omit<ExplainedName, "external"> {
-  const waiters = take(pendingEntries(found), EXPLAIN_PARTIES_MAX);
-  const blockers = (waiter: QueueEntry) => {
-    return isFreeHere(waiter) ? blockersOf(waiter.request) : blockersAt(waiter);
-  };
-  return {
-    ...state,
-    held: state.held.map((party, index): ExplainedHolder => {
-      const conversion = holders[index]?.request.conversion;
-      const nested = refs(nestedByHolder[index]?.flatMap(waitEntriesOf) ?? []);
-      return {
-        ...party,
-        ...conversion && { blockedBy: refs(blockersOf(conversion)) },
-        ...nested.length > 0 && { nested },
-      };
-    }),
-    waiting: state.waiting.map((party, index): ExplainedWaiter => {
-      return { ...party, position: index + 1, blockedBy: refs(blockers(waiters[index] as QueueEntry)) };
-    }),
-  };
-}
-
-/** Whether the waiter has no blocker on this name, and so must be waiting for another of its names. */
-function isFreeHere(waiter: QueueEntry): boolean {
-  return blockersAt(waiter).next().done === true;
-}
-
-/** Yields the entries that `nameState` counts as holders. */
-function* heldEntries(found: readonly Resource[]): Generator<QueueEntry> {
-  for (const { held } of found) yield* held;
-}
-
-function refs(entries: Iterable<QueueEntry>): PartyRef[] {
-  const found = new Set<LockRequest>();
-  for (const { request } of entries) {
-    found.add(request);
-    if (found.size === BLOCKED_BY_MAX) break;
-  }
-  return [...found].map(({ session, id }) => ({ session: session.publicId, request: id }));
-}
-
-/**
- * Yields the names to explain next: those that the holders are waiting for, and those of waiters that are
- * only blocked elsewhere. A holder's waits are the waits of its owner or, since most programs set no owner,
- * the ownerless waits of its session. `visited` avoids rescanning an owner or session, which may have
- * thousands of waits.
- */
-function* blockingNames(
-  found: readonly Resource[],
-  holders: readonly QueueEntry[],
-  visited: Set<SessionLocks | string>,
-): Generator<string> {
-  for (const waiter of take(pendingEntries(found), EXPLAIN_PARTIES_MAX)) {
-    if (isFreeHere(waiter)) yield* namesOf(waiter.request);
-  }
-  const sessions: SessionLocks[] = [];
-  for (const { request } of holders) {
-    const { session, owner } = request;
-    const actor = owner === undefined ? session : `${session.id} ${owner}`;
-    if (visited.has(actor)) continue;
-    visited.add(actor);
-    if (owner === undefined) sessions.push(session);
-    else for (const waiter of waitsOf(request)) yield* namesOf(waiter);
-  }
-  for (const { waiterCount, requests } of sessions) {
-    if (waiterCount === 0) continue;
-    for (const request of requests.values()) {
-      if (request.command.owner === undefined) {
-        for (const waiter of waitsOf(request)) yield* namesOf(waiter);
-      }
-    }
-  }
-}
-
-function* namesOf(waiter: Waiter): Generator<string> {
-  if (waiter instanceof Conversion) yield waiter.entry.resource.name;
-  else for (const { resource } of waiter.entries) yield withoutSlot(resource.name);
 }

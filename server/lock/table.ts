@@ -20,19 +20,16 @@ import { take } from "../runtime/portable.ts";
 import { Quotas } from "../runtime/quotas.ts";
 import { REQUEST_CANCELLED } from "../runtime/refusal.ts";
 import {
-  describeCycle,
   hasSameNames,
   type LockTableLimits,
-  partyOf,
   refuseConversion,
   refuseLock,
   refuseMetadata,
   refuseRepeat,
   refuseValue,
-  renewed,
-  Responder,
   superseded,
-} from "./responses.ts";
+} from "./refusals.ts";
+import { describeCycle, partyOf, renewed, Responder } from "./responses.ts";
 import { type Admission, type Admitter, LOCK_FILES_ADVICE, TRY_ADMISSION_MS } from "./admission.ts";
 import {
   type Acquire,

@@ -5,8 +5,15 @@
  * @module
  */
 import { assert } from "../runtime/assert.ts";
-import { blockersAt, blockersOf } from "./wait_graph.ts";
-import { LockRequest, type QueueEntry, type Resource, type SessionLocks, type Waiter } from "./request.ts";
+import { blockersAt, blockersOf, waitsOf } from "./wait_graph.ts";
+import {
+  isSingleName,
+  LockRequest,
+  type QueueEntry,
+  type Resource,
+  type SessionLocks,
+  type Waiter,
+} from "./request.ts";
 import { compatible, MODE_BIT } from "../../client/protocol/modes.ts";
 import { isAhead } from "./queue.ts";
 import { firstUncontestedSlot, freeSlots } from "./slots.ts";
@@ -163,5 +170,9 @@ function checkQueue(resource: Resource): number {
     const before = waiters[index - 1]?.request;
     assert(!before || isAhead(before, waiter.request), "a queue is ordered by priority and arrival");
   });
+  const branching = waiters.filter(({ request }) =>
+    isSingleName(request) && [...waitsOf(request)].length > 1
+  );
+  assert(branching.length === resource.branchingCount, "branchingCount matches the waits of the owners");
   return waiters.length;
 }

@@ -13,7 +13,7 @@
  * @module
  */
 import { CONFLICTS, type Mode, MODE_BIT } from "../../client/protocol/modes.ts";
-import { drop, getOrCreate } from "../runtime/portable.ts";
+import { drop, find, getOrCreate } from "../runtime/portable.ts";
 import { anyConflict } from "./mode.ts";
 import { isAhead } from "./queue.ts";
 import {
@@ -58,9 +58,40 @@ export function findCycle(newcomer: Waiter): Cycle | undefined {
   const isConversion = newcomer instanceof Conversion;
   const passing = !isConversion && passesWaiters(newcomer) ? newcomer : undefined;
   if (!passing && !canBeWaitedFor(newcomer)) return undefined;
+  const goal = actorOf(requestOf(newcomer));
+  const waitsOfHolder = (holder: LockRequest) => actorOf(holder) === goal ? [newcomer] : waitsOf(holder);
+  const isOnlyWait = !find(waitsOf(requestOf(newcomer)), (wait) => wait !== newcomer);
+  if (isOnlyWait && isDeadEnd(newcomer, waitsOfHolder)) return undefined;
   const otherWaits = passing || isConversion ? waitsOf(requestOf(newcomer)) : [];
   const frontier = [...new Set([newcomer, ...otherWaits])].filter((each) => !isAnyOf(each));
-  return searchFrom(frontier, actorOf(requestOf(newcomer)), passing);
+  return searchFrom(frontier, goal, passing);
+}
+
+/**
+ * Whether no path of the graph can lead from a new wait back to one of its names. This spares a search that
+ * would visit every waiter of a long queue. A waiter that has one name and no other waits leads nowhere but
+ * to that name's holders, so a queue of such waiters can be skipped. False only means that a search is
+ * needed.
+ */
+export function isDeadEnd(start: Waiter, waitsOfHolder: (holder: LockRequest) => Iterable<Waiter>): boolean {
+  const requested = new Set(waitEntriesOf(start).map(({ resource }) => resource));
+  const reached = new Set(requested);
+  // Taking more steps than there are waiters to skip would cost more than it saves.
+  let stepsLeft = 0;
+  for (const { held, queue, waiting, branchingCount } of reached) {
+    if (branchingCount > 0 || (queue?.multiNameCount ?? 0) > 0) return false;
+    stepsLeft += Math.min(waiting, SEARCH_STEPS_MAX);
+    for (const { request } of held) {
+      if (--stepsLeft < 0) return false;
+      for (const wait of waitsOfHolder(request)) {
+        for (const { resource } of waitEntriesOf(wait)) {
+          if (requested.has(resource) || --stepsLeft < 0) return false;
+          reached.add(resource);
+        }
+      }
+    }
+  }
+  return true;
 }
 
 /** Whether a new request's priority puts it ahead of a waiter that it conflicts with. */

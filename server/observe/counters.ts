@@ -130,8 +130,10 @@ export class LockCounters implements TableObserver {
     return this.#results.granted.reduce((sum, count) => sum + count, 0);
   }
 
-  /** Counts the current locks and waits, which include conversions. */
-  census(requests: Iterable<LockRequest>): { readonly held: Census; readonly waiting: Census } {
+  /**
+   * Starts a count of the current locks and waits, which include conversions. Pass each request to `count`.
+   */
+  census(): { readonly held: Census; readonly waiting: Census; count(request: LockRequest): void } {
     const empty = () => ({ counts: this.cells.map(() => 0), oldestMs: this.cells.map(() => 0) });
     const [held, waiting] = [empty(), empty()];
     const now = this.#clock.now();
@@ -139,12 +141,12 @@ export class LockCounters implements TableObserver {
       counts[cell]!++;
       oldestMs[cell] = Math.max(oldestMs[cell]!, now - sinceMs);
     };
-    for (const { command, kind, entry, state, sinceMs, conversion, isKept } of requests) {
-      if (isKept) continue;
+    const count = ({ command, kind, entry, state, sinceMs, conversion, isKept }: LockRequest) => {
+      if (isKept || state === "ended") return;
       add(state === "held" ? held : waiting, this.#cellOf(command, kind, entry.mode), sinceMs);
       if (conversion) add(waiting, this.#cellOf(command, kind, conversion.mode), conversion.sinceMs);
-    }
-    return { held, waiting };
+    };
+    return { held, waiting, count };
   }
 
   onRefused(command: RefusedCommand, { code }: Fault): void {

@@ -9,6 +9,7 @@
  */
 import type { Guarantee, Health, Job } from "../../client/protocol/messages.ts";
 import { LIMIT_NAMES, type Limits } from "../runtime/limits.ts";
+import { getOrCreate } from "../runtime/portable.ts";
 import type { Sessions } from "../session/sessions.ts";
 import { type Histogram, KINDS, type LockCounters, RESULTS, type StoreCounters } from "./counters.ts";
 import { isUp } from "./health_report.ts";
@@ -409,15 +410,14 @@ export const METRICS: readonly Metric[] = [
 ];
 
 function countSessions(sessions: Sessions): Sample[] {
-  const counts = new Map<string, { labels: Labels; value: number }>();
-  for (const session of sessions.all()) {
-    const { transport } = session;
-    const state = session.state === "detached" ? "detached" : "connected";
-    const count = counts.get(`${transport} ${state}`);
-    if (count) count.value++;
-    else counts.set(`${transport} ${state}`, { labels: { transport, state }, value: 1 });
+  const byTransport = new Map<string, { connected: number; detached: number }>();
+  for (const { transport, state } of sessions.all()) {
+    const counts = getOrCreate(byTransport, transport, () => ({ connected: 0, detached: 0 }));
+    counts[state === "detached" ? "detached" : "connected"]++;
   }
-  return [...counts.values()];
+  return [...byTransport].flatMap(([transport, counts]) =>
+    Object.entries(counts).map(([state, value]) => ({ labels: { transport, state }, value }))
+  ).filter(({ value }) => value > 0);
 }
 
 function countLimitRefusals(

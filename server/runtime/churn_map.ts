@@ -56,6 +56,12 @@ export class ChurnMap<K, V extends NonNullable<unknown>> implements Iterable<[K,
     return this.#recent.delete(key) || (this.#older?.delete(key) ?? false);
   }
 
+  /** Several times faster than an iterator. `visit` must not change the map. */
+  forEach(visit: (value: V) => void): void {
+    this.#older?.forEach((value) => visit(value));
+    this.#recent.forEach((value) => visit(value));
+  }
+
   keys(): Generator<K, undefined> {
     return this.#iterate((map) => map.keys());
   }

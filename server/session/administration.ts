@@ -52,8 +52,7 @@ export class Administration {
 
   /** Returns at most `limit` sessions with ids after `after`, in order of their ids (by code unit). */
   list({ after = "", limit }: { readonly after?: string | undefined; readonly limit: number }): SessionPage {
-    const { sessions } = this.#options;
-    const found = [...sessions.all()].filter(({ id }) => id > after).sort((a, b) => a.id < b.id ? -1 : 1);
+    const found = this.#options.sessions.firstAfter(after, limit + 1);
     const page = found.slice(0, limit).map((session) => this.#describe(session));
     return { sessions: page, next: found.length > limit ? page.at(-1)?.session ?? null : null };
   }

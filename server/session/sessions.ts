@@ -42,6 +42,7 @@ import {
 } from "../lock/commands.ts";
 import { CLOSED, SERVER_STOPPED } from "../lock/observer.ts";
 import { Refusal, refuse, SHUTTING_DOWN } from "../runtime/refusal.ts";
+import { SortedKeys } from "../runtime/sorted_keys.ts";
 import type { RestoredSession, Store } from "../store/store.ts";
 import { type Access, accessOfRestored, type Authenticator } from "../auth/access.ts";
 import { Drain, type DrainHost } from "./drain.ts";
@@ -88,6 +89,7 @@ export class Sessions {
   readonly watches: Watches;
   readonly #options: SessionsOptions;
   readonly #sessions = new Map<SessionId, Session>();
+  readonly #ids = new SortedKeys(() => [...this.#sessions.keys()]);
   readonly #detached: Deadlines<Session>;
   /** The number of detached sessions of each account. */
   readonly #quotas: Quotas;
@@ -152,6 +154,12 @@ export class Sessions {
   /** Returns all sessions, in no order. */
   all(): Iterable<Session> {
     return this.#sessions.values();
+  }
+
+  /** Returns the first `count` sessions whose ids are greater than `after`, in order of their ids. */
+  firstAfter(after: string, count: number): Session[] {
+    const accepts = (id: string) => this.find(id) !== undefined;
+    return this.#ids.first(count, { after, accepts }).map((id) => this.find(id)!);
   }
 
   find(id: string): Session | undefined {
@@ -235,6 +243,7 @@ export class Sessions {
     const session = new Session({ ...fields, locks, secret, sinceMs }, this);
     this.counts.opened++;
     this.#sessions.set(id, session);
+    this.#ids.added(id);
     return session;
   }
 
@@ -310,6 +319,7 @@ export class Sessions {
       transport: isConnectionless ? "lease" : "tcp",
     }, this);
     this.#sessions.set(id, session);
+    this.#ids.added(id);
     if (isConnectionless) return;
     this.#startGracePeriod(session, Math.min(dueMs, this.clock.now() + (graceMs || validForMs)));
   }
@@ -512,6 +522,7 @@ export class Sessions {
     if (this.#sessions.get(session.id) !== session) return false;
     this.watches.endSession(session.id);
     this.#sessions.delete(session.id);
+    this.#ids.deleted();
     this.#cancelGracePeriod(session);
     session.state = "ended";
     session.listener = undefined;

@@ -11,13 +11,8 @@
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
-import {
-  EXPLAIN_NAMES_MAX,
-  LIST_PAGE_PARTIES_MAX,
-  LIST_PARTIES_MAX,
-  WHO_PARTIES_MAX,
-} from "../../client/protocol/limits.ts";
-import type { ClientProfile, Guarantee, LockKind, NameState } from "../../client/protocol/messages.ts";
+import { EXPLAIN_NAMES_MAX, WHO_PARTIES_MAX } from "../../client/protocol/limits.ts";
+import type { ClientProfile, Guarantee, LockKind } from "../../client/protocol/messages.ts";
 import { CONFLICTS, type Mode } from "../../client/protocol/modes.ts";
 import type { Admission, Admitter, Candidate } from "../lock/admission.ts";
 import type {
@@ -31,9 +26,10 @@ import type {
 } from "../lock/commands.ts";
 import { isKeptSession } from "../lock/minimum_hold.ts";
 import { union } from "../lock/mode.ts";
-import type { QueueEntry, Resources, SessionLocks } from "../lock/request.ts";
-import { explain, type LockTableLimits, nameState, pathHolders, stateOf } from "../lock/responses.ts";
-import { isSubtreeName, withoutSlot } from "../lock/internal_names.ts";
+import type { QueueEntry, SessionLocks } from "../lock/request.ts";
+import { explain, listNames, type ListQuery, nameState, pathHolders } from "../lock/queries.ts";
+import type { LockTableLimits } from "../lock/refusals.ts";
+import { withoutSlot } from "../lock/internal_names.ts";
 import { LockTable } from "../lock/table.ts";
 import { assert } from "../runtime/assert.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
@@ -95,17 +91,6 @@ export interface StoreOptions {
   readonly standby?: { readonly guarantee: Guarantee; outage(): string | undefined };
   /** Absent if there are no lock files. */
   readonly openLockFiles?: ((host: LockFilesHost) => LockFiles) | undefined;
-}
-
-/** The parameters of a `list` command. */
-export interface ListQuery {
-  readonly prefix: string;
-  /** The pagination cursor: only names that sort after it are listed. "" for the first page. */
-  readonly after: string;
-  /** The permission filter. Rejected names are treated as if they did not exist. */
-  readonly isVisible: (name: string) => boolean;
-  /** The maximum number of names per page. */
-  readonly limit: number;
 }
 
 /** A session that a store has restored at startup or takeover. */
@@ -491,37 +476,4 @@ export class Store implements Admitter {
     const queries = this.#queries.size > 0 ? this.#queries.get(session) : undefined;
     return queries && queries.count >= QUERIES_MAX ? (queries.backlog ??= deferred()).promise : undefined;
   }
-}
-
-/**
- * Implements `list`. Returns one sorted page of names, and a cursor if more follow. `epochMs`
- * is the Unix time in milliseconds at monotonic zero.
- */
-function listNames(
-  resources: Resources,
-  { prefix, after, limit, isVisible }: ListQuery,
-  epochMs: number,
-): { readonly names: readonly NameState[]; readonly next: string | null } {
-  // Sorting hundreds of thousands of names takes a second, so keep only the candidates for this page.
-  const firstOf = (names: readonly string[]) => [...new Set(names)].sort().slice(0, limit + 1);
-  let found: string[] = [];
-  let last: string | undefined;
-  for (const key of resources.keys()) {
-    const name = withoutSlot(key);
-    if (last !== undefined && name > last) continue;
-    if (name > after && name.startsWith(prefix) && !isSubtreeName(name) && isVisible(name)) found.push(name);
-    if (found.length < 4 * limit) continue;
-    found = firstOf(found);
-    last = found[limit];
-  }
-  found = firstOf(found);
-  const names: NameState[] = [];
-  let parties = 0;
-  for (const [index, name] of found.entries()) {
-    if (index === limit || parties >= LIST_PAGE_PARTIES_MAX) return { names, next: found[index - 1] ?? null };
-    const state = stateOf(resources.withSlots(name), name, LIST_PARTIES_MAX, epochMs);
-    parties += state.held.length + state.waiting.length;
-    names.push(state);
-  }
-  return { names, next: null };
 }

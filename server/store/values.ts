@@ -7,7 +7,7 @@ import { Buffer } from "node:buffer";
 import type { Fault } from "../../client/protocol/codes.ts";
 import type { ValueBlock } from "../../client/protocol/messages.ts";
 import type { ValueStore } from "../lock/admission.ts";
-import type { LockTableLimits } from "../lock/responses.ts";
+import type { LockTableLimits } from "../lock/refusals.ts";
 import { Quotas } from "../runtime/quotas.ts";
 import { lockFileName, lockNameOf } from "./directory/file_names.ts";
 
@@ -102,10 +102,9 @@ export class Values implements ValueStore {
     this.#write(name ?? HASHED + fileName, value);
   }
 
-  *export(): Generator<ExportedValue> {
-    for (const [key, { text, isReleased }] of this.#rows) {
-      yield [key.startsWith(HASHED) ? key.slice(HASHED.length) : lockFileName(key), { text, isReleased }];
-    }
+  /** Takes a snapshot of the values. Their names are only encoded when the result is read. */
+  export(): Iterable<ExportedValue> {
+    return exportRows([...this.#rows.keys()], [...this.#rows.values()]);
   }
 
   #write(key: string, value: StoredValue | undefined): void {
@@ -134,4 +133,11 @@ function noSpace(name: string, why: string): Fault {
 function bytesOf(key: string, text: string): number {
   // JSON takes six bytes for a control character.
   return RECORD_BYTES + Buffer.byteLength(JSON.stringify([key, text]));
+}
+
+function* exportRows(keys: readonly string[], values: readonly StoredValue[]): Generator<ExportedValue> {
+  for (const [index, key] of keys.entries()) {
+    const { text, isReleased } = values[index]!;
+    yield [key.startsWith(HASHED) ? key.slice(HASHED.length) : lockFileName(key), { text, isReleased }];
+  }
 }

@@ -33,7 +33,7 @@ export interface Monitoring {
   /** Runs the readiness checks. */
   readonly readiness: () => readonly Check[];
   /** Renders all metrics in the Prometheus text format, with those jobs that are visible. */
-  readonly metrics: (isVisible: Visibility) => string;
+  readonly metrics: (isVisible: Visibility) => Promise<string>;
 }
 
 /** Handles a request for one route. Reports errors by throwing a `Refusal`. */

@@ -254,13 +254,13 @@ function monitoringRoutes({ monitoring, sessions }: HttpContext): Routes {
     // Liveness ignores the store, because restarting the daemon would not fix a store outage.
     "GET /livez": (request) => healthResponse(request, [{ name: "ping", fault: undefined }]),
     "GET /readyz": (request) => healthResponse(request, monitoring.readiness()),
-    "GET /metrics": (request) => {
+    "GET /metrics": async (request) => {
       const access = authenticate(request, sessions.authenticator);
       const denial = denialOfScrape(access);
       if (denial) throw new Refusal(denial);
       const headers = { "content-type": EXPOSITION_TYPE, "cache-control": "no-store" };
       const isVisible = allowsOnDaemon(access, "monitor") ? () => true : visibleTo(access);
-      return { status: 200, headers, body: monitoring.metrics(isVisible) };
+      return { status: 200, headers, body: await monitoring.metrics(isVisible) };
     },
   };
 }

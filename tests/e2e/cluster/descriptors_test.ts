@@ -54,8 +54,9 @@ const DESCRIPTORS: Record<keyof typeof KINDS, [direct: number, atStandby: number
   "TCP": [1, 2, 1],
   "WebSocket": [3, 2, 3],
   "HTTP": [3, 2, 3],
-  "gob on TCP": [1, 2, 1],
-  "the original's WebSocket": [3, 4, 1],
+  // All proxies of a standby share one socket.
+  "gob on TCP": [1, 1, 0],
+  "the original's WebSocket": [3, 3, 0],
 };
 
 /** Opens connections, and returns how many sockets each daemon has gained for one. */
@@ -155,6 +156,8 @@ for (const kind of ["TCP", "gob on TCP", "the original's WebSocket"] as const) {
   Deno.test(`[P-61] [I-11] a standby with fewer descriptors than the active daemon survives clients on ${kind}`, async () => {
     await using active = await startDaemonProcess();
     await using standby = await startDaemonProcess({ ...withOpenFiles(1_024), directory: active.directory });
+    // The first proxy opens the socket that all proxies share.
+    using _first = await KINDS[kind](standby);
     // Twice, because the daemon must get its descriptors back.
     const counts = [];
     for (let round = 0; round < 2; round++) {

@@ -11,7 +11,7 @@ import { covers, type Mode, MODE_BIT, MODES } from "../../../client/protocol/mod
 import type { Admission, Admitter, Candidate, ValueStore } from "../../../server/lock/admission.ts";
 import type { Acquire, Convert, Effect, LockEvent, SessionId } from "../../../server/lock/commands.ts";
 import { union } from "../../../server/lock/mode.ts";
-import type { LockTableLimits } from "../../../server/lock/responses.ts";
+import type { LockTableLimits } from "../../../server/lock/refusals.ts";
 import { LockTable } from "../../../server/lock/table.ts";
 import { checkInvariants } from "../../../server/lock/table_check.ts";
 import { SHUTTING_DOWN } from "../../../server/runtime/refusal.ts";

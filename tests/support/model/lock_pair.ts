@@ -7,7 +7,7 @@
 import { deepEqual, equal, ok } from "node:assert/strict";
 import type { Party } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
-import { nameState } from "../../../server/lock/responses.ts";
+import { nameState } from "../../../server/lock/queries.ts";
 import type { Effect } from "../../../server/lock/commands.ts";
 import { LockFixture } from "./lock_fixture.ts";
 import { LockModel } from "./lock_model.ts";

@@ -27,7 +27,7 @@ import { deepEqual } from "node:assert/strict";
 import type { CycleParty, EnclosingLock } from "../../../client/protocol/messages.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import type { Effect, LockEvent, SessionId } from "../../../server/lock/commands.ts";
-import type { LockTableLimits } from "../../../server/lock/responses.ts";
+import type { LockTableLimits } from "../../../server/lock/refusals.ts";
 import { LockFixture, type ScriptedResult } from "./lock_fixture.ts";
 
 /** Runs a scenario on a new table. */

@@ -8,7 +8,7 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { EXPLAIN_NAMES_MAX, EXPLAIN_PARTIES_MAX } from "../../../../client/protocol/limits.ts";
 import type { ExplainedName } from "../../../../client/protocol/messages.ts";
 import type { Mode } from "../../../../client/protocol/modes.ts";
-import { explain, pathHolders } from "../../../../server/lock/responses.ts";
+import { explain, pathHolders } from "../../../../server/lock/queries.ts";
 import type { Effect, SessionId } from "../../../../server/lock/commands.ts";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";
 import { LockFixture } from "../../../support/model/lock_fixture.ts";
@@ -203,7 +203,7 @@ Deno.test("[P-57] [P-86] explain follows the waits of an owner once, however man
   ok(accesses < 10_000, `${accesses}`);
 });
 
-Deno.test("[P-86] holders of sibling paths are visited once, regardless of depth", () => {
+Deno.test("[P-86] holders of sibling paths are not visited", () => {
   const fixture = new LockFixture();
   fixture.open("a");
   const directory = "x/".repeat(20);
@@ -212,7 +212,7 @@ Deno.test("[P-86] holders of sibling paths are visited once, regardless of depth
   const accesses = fixture.countAccesses(() => {
     deepEqual(pathHolders(fixture.table.resources, `${directory}two`, { limit: 10, epochMs: 0 }), []);
   });
-  equal(accesses, 100 * namesOfPaths(paths).length);
+  equal(accesses, 0);
 });
 
 Deno.test("[P-33] a long cycle is reported with its length and its first 100 steps", () => {

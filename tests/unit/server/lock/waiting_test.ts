@@ -5,7 +5,7 @@
  */
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import type { Mode } from "../../../../client/protocol/modes.ts";
-import { nameState } from "../../../../server/lock/responses.ts";
+import { nameState } from "../../../../server/lock/queries.ts";
 import { TRY_ADMISSION_MS } from "../../../../server/lock/admission.ts";
 import type { SessionId } from "../../../../server/lock/commands.ts";
 import { namesOfPaths } from "../../../../server/lock/paths.ts";

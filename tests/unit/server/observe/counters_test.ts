@@ -33,7 +33,8 @@ function withoutZeros(counts: readonly (readonly [label: string, count: number])
 
 /** Reads the metrics of a fixture. Counts are labelled by mode and class, or by result. */
 function metrics({ counters, table }: SessionFixture) {
-  const { held, waiting } = counters.census(table.allRequests());
+  const { held, waiting, count } = counters.census();
+  for (const request of table.allRequests()) count(request);
   const byCell = (read: (cell: number) => number | undefined) =>
     withoutZeros(
       counters.cells.map(({ mode, className }, cell) => [`${mode} ${className}`, read(cell) ?? 0]),
