@@ -2,7 +2,7 @@
  * The benchmarked application: a Node process that runs empty critical sections through one lock library.
  * Reads one JSON command per line, and prints one result for each.
  *
- * Arguments: the library, the servers' ports, and the path of the packed distrilock client.
+ * Arguments: the library, the servers' ports, and the path of the packed distrilock client or of a CLI.
  *
  * @module
  */
@@ -11,6 +11,16 @@ import process from "node:process";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Client, ConnectOptions, Lock } from "../../client/mod.ts";
+import {
+  clientFeatures,
+  cliFeatures,
+  etcdGatewayFeatures,
+  type Feature,
+  type Features,
+  httpFeatures,
+  run,
+} from "./features.ts";
+import { HttpClient } from "./http_client.ts";
 import { openEtcdLock, openZooKeeper, type Section } from "./lock_services.ts";
 
 export interface Workload {
@@ -22,12 +32,17 @@ export interface Workload {
   readonly offset?: number;
   /** Whether each lock has a connection of its own, which is closed afterwards. */
   readonly reconnects?: boolean;
+  /**
+   * Uses this feature of one of the {@link INTERFACES}, instead of a lock of one of the {@link LIBRARIES}.
+   */
+  readonly feature?: Feature;
+  readonly size?: number;
 }
 
-export type Library = keyof typeof LIBRARIES;
+export type Library = keyof typeof LIBRARIES | keyof typeof INTERFACES;
 export type Commands = typeof COMMANDS;
 
-const [library, portList, clientPath] = process.argv.slice(2) as [Library, string, string];
+const [library, portList, clientPath] = process.argv.slice(2) as [string, string, string];
 const ports = portList.split(",").map(Number);
 const port = ports[0]!;
 const require = createRequire(import.meta.url);
@@ -105,6 +120,49 @@ const LIBRARIES = {
   zookeeper: () => openZooKeeper(HOST, port),
 };
 
+function overHttp(featuresOf: (http: HttpClient) => Features): [Features, () => unknown] {
+  const http = new HttpClient(HOST, port);
+  return [featuresOf(http), () => http.close()];
+}
+
+function overClient(client: Client): [Features, () => unknown] {
+  return [clientFeatures(client), () => client.close()];
+}
+
+/** Each opens an interface, and returns its features and a function that closes it. */
+const INTERFACES = {
+  distrilock: async () => overClient(await openClient(0)),
+  websocket: async () =>
+    overClient(await require(clientPath).connect(`ws://${HOST}:${port}`, { webSocket: require("ws") })),
+  http: () => overHttp(httpFeatures),
+  "etcd-gateway": () => overHttp(etcdGatewayFeatures),
+  cli: () => [cliFeatures(clientPath, `${HOST}:${port}`), body],
+  consul: () => [
+    { lock: () => (name) => run(clientPath, "lock", `-http-addr=${HOST}:${port}`, name, "true") },
+    body,
+  ],
+  etcdctl: () => [
+    { lock: () => (name) => run("etcdctl", `--endpoints=${HOST}:${port}`, "lock", name, "true") },
+    body,
+  ],
+} satisfies Record<string, () => [Features, () => unknown] | Promise<[Features, () => unknown]>>;
+
+let prepared: { readonly key: string; readonly section: Section; readonly close: () => unknown } | undefined;
+
+/** Each workload gets new connections, so that its watches do not outlive it. */
+async function sectionOf(feature: Feature, size: number): Promise<Section> {
+  const key = `${feature} ${size}`;
+  if (prepared?.key === key) return prepared.section;
+  await prepared?.close();
+  const [features, close] = await INTERFACES[library as keyof typeof INTERFACES]();
+  prepared = { key, section: await (features as Features)[feature]!(size), close };
+  return prepared.section;
+}
+
+function openLibrary(index: number): Section | Promise<Section> {
+  return LIBRARIES[library as keyof typeof LIBRARIES](index);
+}
+
 function concurrently<T>(count: number, task: (index: number) => Promise<T>): Promise<T[]> {
   return Promise.all(Array.from({ length: count }, (_, index) => task(index)));
 }
@@ -122,15 +180,16 @@ const sections: Section[] = [];
 const held: Lock[][] = [];
 
 async function onNewConnection(name: string, task: number): Promise<void> {
-  const section = await LIBRARIES[library](0);
+  const section = await openLibrary(0);
   await section(name, task);
   await section.close!();
 }
 
 const COMMANDS = {
   /** Runs a workload for `ms`. */
-  async run({ tasks, names, connections = 1, offset = 0, reconnects }: Workload, ms: number) {
-    while (sections.length < offset + connections) sections.push(await LIBRARIES[library](sections.length));
+  async run({ tasks, names, connections = 1, offset = 0, reconnects, feature, size }: Workload, ms: number) {
+    if (feature) sections[0] = await sectionOf(feature, size!);
+    while (sections.length < offset + connections) sections.push(await openLibrary(sections.length));
     const [startMs, startCpu] = [performance.now(), process.cpuUsage()];
     let [count, worstMs] = [0, 0];
     await concurrently(tasks, async (task) => {
@@ -150,7 +209,7 @@ const COMMANDS = {
     const share = Math.ceil(count / sessions);
     for (let first = 0; first < count; first += share) {
       const client = await openClient(held.length, options);
-      const acquire = (index: number) => client.acquire(`held/${first + index}`);
+      const acquire = () => client.acquire(`held/${serial++}`);
       held.push(await concurrently(Math.min(share, count - first), acquire));
     }
     return count;

@@ -19,6 +19,7 @@ import { NO_POSTGRES } from "../support/postgres/server.ts";
 import { hasTool } from "../support/tools.ts";
 import type { Library, Workload } from "./application.ts";
 import { measureHistoryQueries } from "./history.ts";
+import { CONSUL, measureInterfaces } from "./interfaces.ts";
 import { measure as measureAt, type System, type TitledWorkload } from "./measure.ts";
 import {
   type Application,
@@ -146,10 +147,34 @@ async function measureBurst(outer: Testbed): Promise<string> {
   );
 }
 
-async function measureGo(bed: Testbed): Promise<string> {
+type Starter = (library: string, server: Server) => Application;
+
+async function goStarter(bed: Testbed): Promise<Starter> {
   const path = await bed.buildGoApplication();
-  const startGo = (library: string, server: Server) =>
-    bed.program(path, [library, String(server.port)], library, server);
+  return (library, server) => bed.program(path, [library, String(server.port)], library, server);
+}
+
+async function javaStarter(bed: Testbed): Promise<Starter> {
+  const libraries = `${await compiledCore()}:${await dependenciesOf(`${ROOT}tests/bench/java`)}`;
+  const classPath = await javac([`${ROOT}tests/bench/java/Bench.java`], libraries);
+  return (library, server) =>
+    bed.program("java", ["-cp", classPath, "Bench", library, String(server.port)], library, server);
+}
+
+async function measureFeatures(bed: Testbed): Promise<string> {
+  const [startGo, startJava] = [await goStarter(bed), await javaStarter(bed)];
+  return await measureInterfaces(bed, {
+    build: current,
+    applicationPath,
+    startGo: (server) => startGo("distrilock", server),
+    startJava: (server) => startJava("distrilock", server),
+    roundMs,
+    selection: new RegExp(options.workloads),
+  });
+}
+
+async function measureGo(bed: Testbed): Promise<string> {
+  const startGo = await goStarter(bed);
   const daemon = await bed.daemon(current, ["--directory", bed.directory()]);
   const rows = await measure({
     distrilock: startGo("distrilock", daemon),
@@ -159,10 +184,7 @@ async function measureGo(bed: Testbed): Promise<string> {
 }
 
 async function measureJava(bed: Testbed): Promise<string> {
-  const libraries = `${await compiledCore()}:${await dependenciesOf(`${ROOT}tests/bench/java`)}`;
-  const classPath = await javac([`${ROOT}tests/bench/java/Bench.java`], libraries);
-  const startJava = (library: string, server: Server) =>
-    bed.program("java", ["-cp", classPath, "Bench", library, String(server.port)], library, server);
+  const startJava = await javaStarter(bed);
   const [flags, redis] = [["--directory", bed.directory()], await bed.redis()];
   const daemon = await bed.daemon(current, flags);
   const systems = { distrilock: startJava("distrilock", daemon), Redisson: startJava("redisson", redis) };
@@ -348,6 +370,13 @@ const SECTIONS = [
     name: "java",
     run: measureJava,
     missing: REDIS_SERVER && hasTool("mvn") ? undefined : "Redis or Maven is not installed",
+  },
+  {
+    name: "interfaces",
+    run: measureFeatures,
+    missing: REDIS_SERVER && CONSUL && hasGo(26) && hasTool("mvn")
+      ? NO_ETCD ?? NO_ETCDCTL
+      : "Redis, Consul, Go 1.26 or Maven is not installed",
   },
   { name: "burst", run: measureBurst, missing: hasTool("go") ? undefined : "Go is not installed" },
   { name: "postgres", run: (bed: Testbed) => measurePostgres(bed, false), missing: NO_POSTGRES },

@@ -40,6 +40,7 @@ export interface Build {
 
 export interface Server {
   readonly port: number;
+  readonly httpPort?: number;
   /** The other servers of a cluster. */
   readonly otherPorts?: readonly number[];
   /** The processes whose CPU time counts as the server's. */
@@ -103,6 +104,16 @@ export class Testbed extends AsyncDisposableStack {
     return outfile;
   }
 
+  /** Installs the npm package that has the CLI, and returns the path of its command. */
+  async installCli({ root }: Build): Promise<string> {
+    const cwd = this.directory();
+    const tarball = await runProgram(Deno.execPath(), ["run", "-A", "tools/pack_server.ts"], { cwd: root });
+    await runProgram("npm", ["install", "--global", `--prefix=${cwd}`, "--no-audit", tarball.trim()], {
+      cwd,
+    });
+    return `${cwd}/bin/distrilock`;
+  }
+
   /** Compiles the Go application, and returns its path. */
   async buildGoApplication(): Promise<string> {
     const path = `${this.directory()}/application`;
@@ -143,12 +154,13 @@ export class Testbed extends AsyncDisposableStack {
 
   /** Starts a daemon. Disposing of the result kills the daemon early. */
   async daemon({ root }: Build, flags: string[], port = freePorts(1)[0]!): Promise<Server & AsyncDisposable> {
-    const addresses = ["--address", `127.0.0.1:${port}`, "--http-address", "127.0.0.1:0"];
+    const httpPort = freePorts(1)[0]!;
+    const addresses = ["--address", `127.0.0.1:${port}`, "--http-address", `127.0.0.1:${httpPort}`];
     const args = ["run", "-A", `--config=${root}/deno.json`, `${root}/server/main.ts`, "--log-level", "info"];
     // With `--against`, this may be an earlier commit's daemon, whose event has another prefix.
     const options = { ready: /\.ready"/, signal: "SIGKILL", limitMs: 120_000 } as const;
     const daemon = this.use(await startServer(Deno.execPath(), [...args, ...addresses, ...flags], options));
-    return { ...daemon, port, pids: [daemon.pid] };
+    return { ...daemon, port, httpPort, pids: [daemon.pid] };
   }
 
   async redis(): Promise<Server> {
@@ -188,6 +200,16 @@ export class Testbed extends AsyncDisposableStack {
         return Number((await response.json()).raftIndex);
       },
     };
+  }
+
+  /** Starts Consul in development mode, which writes nothing to disk. */
+  async consul(program: string): Promise<Server> {
+    const [port, serf, server] = freePorts(3) as [number, number, number];
+    const ports = { http: port, serf_lan: serf, server, dns: -1, grpc: -1, serf_wan: -1 };
+    const settings = Object.entries(ports).map((each) => each.join("=")).join();
+    const args = ["agent", "-dev", "-log-level=info", `-hcl=ports {${settings}} disable_update_check=true`];
+    const options = { ready: /Synced node info/, signal: "SIGKILL", limitMs: 60_000 } as const;
+    return { port, pids: [this.use(await startServer(program, args, options)).pid] };
   }
 
   async zooKeeper(): Promise<Server> {

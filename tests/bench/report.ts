@@ -46,7 +46,7 @@ export function withSpread(values: readonly number[], text: (value: number) => s
 }
 
 /** Formats a ratio, in steps of 0.05 from 1 on, and of 0.1 from 2 on. */
-function formatRatio(ratio: number): string {
+export function formatRatio(ratio: number): string {
   return ratio < 1 || ratio >= 2 ? ratio.toPrecision(2) : (Math.round(ratio * 20) / 20).toFixed(2);
 }
 

@@ -6,11 +6,14 @@ package main
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"log"
 	"math"
+	"math/rand/v2"
 	"os"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -28,20 +31,50 @@ const (
 	poolSize   = 64                    // a Redis connection for every task
 )
 
-// A section acquires a lock and releases it.
-type section func(name string) error
+// A section uses a feature once. Without a feature, it acquires a lock and releases it.
+type section func(name string, w workload) error
+
+var errResign = errors.New("resign")
 
 func openDistrilock(address string) section {
 	client, err := distrilock.New(distrilock.Config{Servers: []string{"distrilock://" + address}})
 	check(err)
-	return func(name string) error {
-		return client.Do(context.Background(), name, func(context.Context, *distrilock.Lock) error { return nil })
+	return func(name string, w workload) error {
+		ctx := context.Background()
+		var options []distrilock.Option
+		switch w.Feature {
+		case "lease":
+			lease, err := client.AcquireLease(ctx, name, 30*time.Second)
+			check(err)
+			return lease.Release(ctx)
+		case "job":
+			job := "job/" + strconv.Itoa(rand.IntN(w.Size))
+			run := func(context.Context, distrilock.JobContext) error { return nil }
+			_, err := client.Once(ctx, job, distrilock.JobSchedule{Every: time.Hour, Force: true}, run)
+			return err
+		case "leader":
+			term := func(context.Context, *distrilock.Lock) error { return errResign }
+			err := client.Lead(ctx, name, term, distrilock.WithReason(strings.Repeat("x", w.Size)))
+			if errors.Is(err, errResign) {
+				return nil
+			}
+			return err
+		case "names":
+			var more []string
+			for index := range w.Size - 1 {
+				more = append(more, name+"/"+strconv.Itoa(index))
+			}
+			options = append(options, distrilock.WithNames(more...))
+		case "semaphore":
+			options = append(options, distrilock.WithSlots(w.Size), distrilock.WithTake(w.Size/2))
+		}
+		return client.Do(ctx, name, func(context.Context, *distrilock.Lock) error { return nil }, options...)
 	}
 }
 
 func openRedsync(address string) section {
 	locks := redsync.New(goredis.NewPool(redis.NewClient(&redis.Options{Addr: address, PoolSize: poolSize})))
-	return func(name string) error {
+	return func(name string, _ workload) error {
 		mutex := locks.NewMutex(name, redsync.WithTries(math.MaxInt), redsync.WithRetryDelay(retryDelay))
 		if err := mutex.Lock(); err != nil {
 			return err
@@ -52,8 +85,10 @@ func openRedsync(address string) section {
 }
 
 type workload struct {
-	Tasks int
-	Names string
+	Tasks   int
+	Names   string
+	Feature string
+	Size    int
 }
 
 var lastName atomic.Int64
@@ -78,7 +113,7 @@ func (w workload) run(lock section, duration time.Duration) map[string]any {
 		go func() {
 			defer wg.Done()
 			for called := time.Now(); called.Sub(start) < duration; called = time.Now() {
-				check(lock(w.name(task)))
+				check(lock(w.name(task), w))
 				worst[task] = max(worst[task], time.Since(called))
 				count.Add(1)
 			}

@@ -1,19 +1,24 @@
 import com.sun.management.OperatingSystemMXBean;
+import distrilock.JobSchedule;
 import distrilock.LockClient;
+import distrilock.LockRequest;
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
 import java.lang.management.ManagementFactory;
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Set;
 import java.util.concurrent.Callable;
+import java.util.concurrent.CancellationException;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.locks.Lock;
 import java.util.function.Function;
 import java.util.regex.Pattern;
+import java.util.stream.IntStream;
 import org.redisson.Redisson;
 import org.redisson.config.Config;
 
@@ -24,16 +29,21 @@ import org.redisson.config.Config;
 class Bench {
   private static final Pattern RUN =
       Pattern.compile("\"tasks\":(\\d+).*\"names\":\"(\\w+)\".*,(\\d+)]");
+  private static final Pattern FEATURE = Pattern.compile("\"feature\":\"(\\w+)\",\"size\":(\\d+)");
 
   private final Set<Thread> earlierThreads = Thread.getAllStackTraces().keySet();
   private final ExecutorService workers = Executors.newCachedThreadPool();
   private final AtomicLong lastName = new AtomicLong();
   private final List<Lock> held = new ArrayList<>();
   private final Function<String, Lock> locks;
+  private LockClient client;
+  private String feature;
+  private int size;
 
   private Bench(String library, String address) {
     if (library.equals("distrilock")) {
-      locks = LockClient.builder().servers("distrilock://" + address).build()::asLock;
+      client = LockClient.builder().servers("distrilock://" + address).build();
+      locks = client::asLock;
     } else {
       var config = new Config();
       config.useSingleServer().setAddress("redis://" + address);
@@ -53,6 +63,9 @@ class Bench {
   private Object execute(String command) throws Exception {
     var run = RUN.matcher(command);
     if (run.find()) {
+      var used = FEATURE.matcher(command);
+      feature = used.find() ? used.group(1) : "lock";
+      size = feature.equals("lock") ? 0 : Integer.parseInt(used.group(2));
       return run(Integer.parseInt(run.group(1)), run.group(2), Long.parseLong(run.group(3)));
     }
     if (command.startsWith("[\"hold\"")) {
@@ -81,7 +94,8 @@ class Bench {
   }
 
   /** Returns the longest call in nanoseconds. */
-  private long loop(String names, String own, long end, AtomicLong count) {
+  private long loop(String names, String own, long end, AtomicLong count)
+      throws InterruptedException {
     long worst = 0;
     for (long called = System.nanoTime(); called - end < 0; called = System.nanoTime()) {
       String name =
@@ -90,13 +104,45 @@ class Bench {
             case "new" -> "new/" + lastName.incrementAndGet();
             default -> "hot";
           };
-      Lock lock = locks.apply(name);
-      lock.lock();
-      lock.unlock();
+      use(name);
       worst = Math.max(worst, System.nanoTime() - called);
       count.incrementAndGet();
     }
     return worst;
+  }
+
+  private void use(String name) throws InterruptedException {
+    switch (feature) {
+      case "lease" -> client.lease(LockRequest.of(name).ttl(Duration.ofSeconds(30))).release();
+      case "names" -> {
+        var names = IntStream.range(0, size).mapToObj(index -> name + "/" + index);
+        client.acquire(LockRequest.of(names.toArray(String[]::new))).close();
+      }
+      case "semaphore" -> client.acquire(LockRequest.of(name).slots(size).take(size / 2)).close();
+      case "job" -> {
+        var schedule = JobSchedule.every(Duration.ofHours(1)).force();
+        client.once("job/" + lastName.get() % size, schedule, run -> {});
+      }
+      case "leader" -> leadOnce(LockRequest.of(name).reason("x".repeat(size)));
+      default -> {
+        Lock lock = locks.apply(name);
+        lock.lock();
+        lock.unlock();
+      }
+    }
+  }
+
+  private void leadOnce(LockRequest request) throws InterruptedException {
+    try {
+      client.lead(
+          request,
+          Duration.ofSeconds(10),
+          lock -> {
+            throw new CancellationException();
+          });
+    } catch (CancellationException resigned) {
+      // The first term has ended the campaign.
+    }
   }
 
   private int hold(int count) {

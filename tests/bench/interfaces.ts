@@ -1,0 +1,151 @@
+/**
+ * Times every feature through every interface that has it, at a usual size and at ten times that size.
+ *
+ * @module
+ */
+import { runProgram } from "../clients/typescript/runtimes/toolbox.ts";
+import { findProgram } from "../support/fencing/program.ts";
+import type { Workload } from "./application.ts";
+import type { Feature } from "./features.ts";
+import { measure, type System } from "./measure.ts";
+import { type Build, ROOT, type Server, type Testbed } from "./processes.ts";
+import { format, formatRatio, markdownTable, perSecond, quantile, type Row } from "./report.ts";
+
+export const CONSUL = findProgram("consul");
+
+interface Column {
+  /** Names the feature, and what its size counts. */
+  readonly title: string;
+  readonly feature: Feature;
+  /** The usual size. */
+  readonly size: number;
+  /** Whether the size is the number of concurrent tasks. Other columns have one task. */
+  readonly isTasks?: true;
+}
+
+const COLUMNS: readonly Column[] = [
+  { title: "Lock, 1 task", feature: "lock", size: 1, isTasks: true },
+  { title: "Lock, 64 tasks", feature: "lock", size: 64, isTasks: true },
+  { title: "Lease, 64 tasks", feature: "lease", size: 64, isTasks: true },
+  { title: "3 names", feature: "names", size: 3 },
+  { title: "Tree, 3 levels", feature: "tree", size: 3 },
+  { title: "Half of 10 slots", feature: "semaphore", size: 10 },
+  { title: "Value, 100 B", feature: "value", size: 100 },
+  { title: "One of 10 jobs", feature: "job", size: 10 },
+  { title: "Leader, 20 B", feature: "leader", size: 20 },
+  { title: "1 watch", feature: "watch", size: 1 },
+  { title: "List of 1,000", feature: "list", size: 1_000 },
+];
+
+interface Interface {
+  readonly name: string;
+  readonly system: System;
+  readonly features: readonly Feature[];
+  /** For a peer, the interface that it is compared with. */
+  readonly peerOf?: string;
+  /** How many tasks stand for 64. */
+  readonly manyTasks?: number;
+}
+
+const IN_EVERY_LIBRARY: readonly Feature[] = ["lock", "lease", "names", "semaphore", "job", "leader"];
+const ALL: readonly Feature[] = [...IN_EVERY_LIBRARY, "tree", "value", "watch", "list"];
+const IN_PYTHON: readonly Feature[] = [...IN_EVERY_LIBRARY, "value", "watch"];
+const IN_CLI = ALL.filter((feature) => feature !== "watch");
+
+export interface InterfacesOptions {
+  readonly build: Build;
+  readonly applicationPath: string;
+  readonly startGo: (server: Server) => System;
+  readonly startJava: (server: Server) => System;
+  readonly roundMs: number;
+  /** Selects the cells whose text `INTERFACE: COLUMN` matches. */
+  readonly selection: RegExp;
+}
+
+async function startInterfaces(
+  bed: Testbed,
+  daemon: Server,
+  options: InterfacesOptions,
+): Promise<Interface[]> {
+  const { applicationPath, build } = options;
+  const [redis, etcd, consul] = [await bed.redis(), await bed.etcd(1), await bed.consul(CONSUL!)];
+  const web = { ...daemon, port: daemon.httpPort! };
+  const node = (library: Parameters<Testbed["application"]>[1], server: Server, client = build.client) =>
+    bed.application(applicationPath, library, server, { ...build, client });
+  const [cwd, source] = [bed.directory(), `${ROOT}tests/bench/python`];
+  await runProgram("python3", ["-m", "pip", "install", "--target=.", `-r${source}/requirements.txt`], {
+    cwd,
+  });
+  const python = (library: string, style: string, server: Server) => {
+    const args = [`PYTHONPATH=${cwd}:${build.root}/client/python`, "python3", `${source}/application.py`];
+    return bed.program("env", [...args, library, style, String(server.port)], library, server);
+  };
+  const peer = (name: string, peerOf: string, system: System, manyTasks = 64): Interface => {
+    return { name, peerOf, system, features: ["lock"], manyTasks };
+  };
+  return [
+    { name: "TypeScript", system: node("distrilock", daemon), features: ALL },
+    { name: "WebSocket", system: node("websocket", web), features: ALL },
+    peer("TCP", "WebSocket", node("distrilock", daemon)),
+    { name: "HTTP", system: node("http", web), features: ALL.filter((feature) => feature !== "lease") },
+    peer("etcd's gateway", "HTTP", node("etcd-gateway", etcd)),
+    { name: "Python", system: python("distrilock", "threads", daemon), features: IN_PYTHON, manyTasks: 16 },
+    peer("redis-py", "Python", python("redis-py", "threads", redis), 16),
+    { name: "asyncio", system: python("distrilock", "asyncio", daemon), features: IN_PYTHON },
+    peer("redis-py, asyncio", "asyncio", python("redis-py", "asyncio", redis)),
+    { name: "Go", system: options.startGo(daemon), features: IN_EVERY_LIBRARY },
+    { name: "Java", system: options.startJava(daemon), features: IN_EVERY_LIBRARY },
+    { name: "CLI", system: node("cli", daemon, await bed.installCli(build)), features: IN_CLI, manyTasks: 2 },
+    peer("consul lock", "CLI", node("consul", consul, CONSUL), 2),
+    peer("etcdctl lock", "CLI", node("etcdctl", etcd), 2),
+  ];
+}
+
+export async function measureInterfaces(bed: Testbed, options: InterfacesOptions): Promise<string> {
+  const daemon = await bed.daemon(options.build, ["--directory", bed.directory()]);
+  const interfaces = await startInterfaces(bed, daemon, options);
+  const holder = bed.application(options.applicationPath, "distrilock", daemon, options.build);
+  const cells = new Map(interfaces.map(({ name }) => [name, COLUMNS.map(() => [] as string[])]));
+  for (const [index, column] of COLUMNS.entries()) {
+    for (const factor of [1, 10]) {
+      const systems = systemsFor(interfaces, column, factor, options.selection);
+      if (Object.keys(systems).length === 0) continue;
+      if (column.feature === "list") await holder.call("hold", column.size * (factor === 1 ? 1 : 9), 1, {});
+      const workload = { title: `${column.title} × ${factor}`, tasks: 1, names: "new" } as const;
+      const rows = await measure(systems, [workload], { roundMs: options.roundMs / 5, slices: 1 });
+      for (const row of rows) {
+        const { peerOf } = interfaces.find(({ name }) => name === row.system)!;
+        const ours = rows.find(({ system }) => system === peerOf);
+        cells.get(row.system)![index]!.push(ours ? ratioText(ours, row) : format(perSecond(row)));
+      }
+    }
+  }
+  return markdownTable(
+    ["Calls/s", ...COLUMNS.map(({ title }) => title)],
+    interfaces.map(({ name, peerOf }) => [
+      peerOf ? `÷ ${name}` : `**${name}**`,
+      ...cells.get(name)!.map((sizes) => sizes.join(" / ")),
+    ]),
+  );
+}
+
+/** Returns the interfaces that have a column's feature, each of which then runs it at its own size. */
+function systemsFor(
+  interfaces: readonly Interface[],
+  { title, feature, size, isTasks }: Column,
+  factor: number,
+  selection: RegExp,
+): Record<string, System> {
+  const systems: Record<string, System> = {};
+  for (const { name, peerOf = name, system, features, manyTasks = 64 } of interfaces) {
+    const tasks = isTasks ? factor * (size === 64 ? manyTasks : size) : 1;
+    if (!features.includes(feature) || !selection.test(`${peerOf}: ${title}`)) continue;
+    const workload: Workload = { tasks, names: "new", feature, size: size * factor };
+    systems[name] = { server: system.server, call: (command, _, ms) => system.call(command, workload, ms) };
+  }
+  return systems;
+}
+
+function ratioText(ours: Row, peer: Row): string {
+  return formatRatio(quantile(ours.rates.map((rate, round) => rate / peer.rates[round]!), 0.5));
+}
