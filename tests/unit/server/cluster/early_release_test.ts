@@ -237,6 +237,27 @@ for (const [store, Store] of Object.entries(STORES)) {
     deepEqual(responses.map((response) => response?.id), [3, RELEASE]);
   });
 
+  Deno.test(`[P-200] ${store}: a release does not follow output whose commit took over 750 ms`, async () => {
+    await using fixture = await Fixture.start(new Store());
+    const peer = await holding(fixture);
+    await fixture.afterHeartbeat();
+    const first = fixture.store.stall();
+    await peer.send({ id: 3, op: "acquire", name: "b" });
+    await pause(SILENCE_MS);
+    await peer.send({ id: RELEASE, op: "release", lock: LOCK });
+    await pause(SILENCE_MS);
+    fixture.clock.advance(751);
+
+    first[Symbol.dispose]();
+    using second = fixture.store.stall();
+
+    equal((await within("the grant", peer.receive()))?.id, 3);
+    const released = peer.response(RELEASE);
+    equal(await isAnswered(released), false);
+    second[Symbol.dispose]();
+    ok((await released).ok);
+  });
+
   Deno.test(`[P-200] ${store}: sequential locks cost one commit each`, async () => {
     await using fixture = await Fixture.start(new Store());
     await using client = await connect(fixture.address.url);
