@@ -230,6 +230,7 @@ export class Forwarder {
       this.#disconnect();
     }
     this.report();
+    this.#multiplexer?.tick({ isPeerHeard: this.status !== undefined });
     this.#linking ??= this.#follow().finally(() => this.#linking = undefined);
   }
 

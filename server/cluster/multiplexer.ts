@@ -6,6 +6,7 @@
  * +7 10.0.0.3     the standby opens a stream for the client at this address
  * =7 {"op":…}     a message, in either direction
  * -7              either side closes the stream
+ * ~               a heartbeat, in either direction
  * ```
  *
  * Streams need no flow control, because a proxy has one request at a time.
@@ -16,6 +17,9 @@ import { Buffer } from "node:buffer";
 import { LineFrames } from "../../client/protocol/frames.ts";
 import type { Transport, TransportEvents } from "../../client/typescript/transport/transport.ts";
 import { closeQuietly, READ_BYTES, type Socket } from "../net/socket.ts";
+
+/** After this many ticks without input, the socket counts as dropped. */
+const SILENT_TICKS_MAX = 8;
 
 export interface MultiplexerOptions {
   /** Resolves to undefined if there is no connection, which closes all streams. */
@@ -33,7 +37,8 @@ export class Multiplexer {
   #lastId = 0;
   #output = "";
   #isWriting = false;
-  isClosed = false;
+  #isClosed = false;
+  #silentTicks = 0;
 
   constructor(options: MultiplexerOptions) {
     this.#options = options;
@@ -45,6 +50,21 @@ export class Multiplexer {
     return this.#streams.size;
   }
 
+  get isClosed(): boolean {
+    return this.#isClosed;
+  }
+
+  /**
+   * Sends a heartbeat, and closes a socket that stays silent although the peer is heard on its link. A
+   * firewall may have dropped this one connection, and every proxy would be stuck on it.
+   */
+  tick({ isPeerHeard }: { readonly isPeerHeard: boolean }): void {
+    if (this.#isClosed) return;
+    if (!this.#isWriting) this.#send("~ ");
+    this.#silentTicks = isPeerHeard ? this.#silentTicks + 1 : 0;
+    if (this.#silentTicks >= SILENT_TICKS_MAX) this.close();
+  }
+
   /** Opens a stream for the client at `peer`. The multiplexer must not be closed. */
   open(peer: string, events: TransportEvents): Transport {
     const id = String(++this.#lastId);
@@ -54,7 +74,7 @@ export class Multiplexer {
   }
 
   close(): void {
-    this.isClosed = true;
+    this.#isClosed = true;
     void this.#options.socket.then((socket) => socket && closeQuietly(socket));
   }
 
@@ -87,9 +107,10 @@ export class Multiplexer {
     const socket = await this.#options.socket;
     const [buffer, lines] = [new Uint8Array(READ_BYTES), new LineFrames(Infinity)];
     try {
-      while (socket && !this.isClosed) {
+      while (socket && !this.#isClosed) {
         const count = await socket.read(buffer);
         if (count === null) break;
+        this.#silentTicks = 0;
         for (const line of lines.push(buffer.subarray(0, count))) this.#receive(line);
       }
     } finally {
@@ -103,6 +124,7 @@ export class Multiplexer {
   #receive(line: string): void {
     const space = line.indexOf(" ");
     const [id, text] = [line.slice(1, space), line.slice(space + 1)];
+    if (line[0] === "~") return;
     if (line[0] === "+") return this.#accept(id, text);
     const stream = this.#streams.get(id);
     if (line[0] === "=") return stream?.onMessage(text);

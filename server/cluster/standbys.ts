@@ -65,7 +65,7 @@ export class Standbys {
   readonly #options: StandbysOptions;
   readonly #links = new Map<string, StandbyLink>();
   readonly #calls = new Map<number, PendingCall>();
-  readonly #multiplexers = new Set<Multiplexer>();
+  readonly #multiplexers = new Map<Multiplexer, StandbyLink>();
   #lastCall = 0;
   readonly #timer: ReturnType<typeof setInterval>;
   #service: Service | undefined;
@@ -77,6 +77,9 @@ export class Standbys {
     this.#options = options;
     this.#timer = setInterval(() => {
       this.#links.forEach((link) => this.#check(link));
+      for (const [multiplexer, { silentChecks }] of this.#multiplexers) {
+        multiplexer.tick({ isPeerHeard: silentChecks <= CALLABLE_SILENT_CHECKS_MAX });
+      }
       this.#list();
     }, STATUS_INTERVAL_MS);
   }
@@ -132,7 +135,7 @@ export class Standbys {
       } else {
         const [link, service] = [this.#links.get(hello.link), this.#service];
         if (link && service && hello.kind === "proxies") {
-          return await this.#serveProxies(new ForwardedSocket(socket, reader, link, ""), service);
+          return await this.#serveProxies(new ForwardedSocket(socket, reader, link, ""), link, service);
         }
         if (link && service && (hello.kind === "tcp" || hello.kind === "http")) {
           return await service.serve(hello.kind, new ForwardedSocket(socket, reader, link, hello.peer));
@@ -144,13 +147,13 @@ export class Standbys {
     closeQuietly(socket);
   }
 
-  async #serveProxies(socket: Socket, service: Service): Promise<void> {
+  async #serveProxies(socket: Socket, link: StandbyLink, service: Service): Promise<void> {
     const multiplexer = new Multiplexer({
       socket: Promise.resolve(socket),
       write: writeAll,
       accept: (peer, events) => service.joinProxy(peer, events),
     });
-    this.#multiplexers.add(multiplexer);
+    this.#multiplexers.set(multiplexer, link);
     await multiplexer.ended.finally(() => this.#multiplexers.delete(multiplexer));
   }
 
@@ -207,7 +210,7 @@ export class Standbys {
     this.#isClosed = true;
     clearInterval(this.#timer);
     for (const { socket } of this.#links.values()) closeQuietly(socket);
-    for (const multiplexer of this.#multiplexers) multiplexer.close();
+    for (const multiplexer of this.#multiplexers.keys()) multiplexer.close();
     for (const { resolve } of this.#calls.values()) resolve(undefined);
   }
 

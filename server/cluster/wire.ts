@@ -45,6 +45,7 @@ export type Hello =
   | Credentials & { readonly kind: "link"; readonly name: string; readonly daemon: string }
   | Credentials & { readonly kind: "proxies" }
   | Credentials & { readonly kind: "call"; readonly call: number }
+  // "proxy" is only sent to a daemon with link version 1.
   | Credentials & { readonly kind: PortKind | "proxy"; readonly peer: string }
   | Pick<Credentials, "key"> & { readonly kind: "report"; readonly report: PeerReport }
   | Pick<Credentials, "key"> & {

@@ -171,8 +171,10 @@ export abstract class FramedConnection implements Connection, Channel {
     gate.hold({
       dueMs: delivery?.dueMs ?? Infinity,
       isPong: delivery?.isPong,
+      // A follower leaves with the frame before it, so it needs no commit of its own.
       isBackground: delivery?.isBackground || follows,
       deliver: () => {
+        // Sends this frame, and then the chain of early responses that have only waited for their turn.
         for (let next: HeldFrame | undefined = held; next && !next.isFinished && this.#gate;) {
           this.#finish(next, next.frame);
           next.delivery?.onSent?.();

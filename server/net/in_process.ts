@@ -160,13 +160,13 @@ class InProcessConnection implements Connection, Channel {
     if (this.#state !== "closed") this.#end();
   }
 
-  /**
-   * Yields to the event loop periodically. Otherwise a client in a tight loop would run on microtasks alone
-   * and starve all timers, including those that renew its locks.
-   */
   async #receiveSoon(): Promise<void> {
+    // The sender may be inside a batch, and may have more frames.
     await undefined;
+    // A proxy has no policy of its own, and takes turns with the other connections.
     if (!this.#shouldYield) return void this.#connections.schedule(() => this.#receive());
+    // Otherwise a client in a tight loop would run on microtasks alone and starve all timers, including those
+    // that renew its locks.
     if (this.#shouldYield(SYSTEM_CLOCK.now() - this.#yieldedAtMs)) {
       await yieldToEventLoop();
       this.#yieldedAtMs = SYSTEM_CLOCK.now();

@@ -110,7 +110,7 @@ class Simulation {
       await this.#awaitTasks("[I-15] No progress after the faults have stopped", this.#alive);
       for (const application of this.#alive) application.audit();
       await this.#awaitTasks("A client cannot list the locks", this.#alive);
-      await this.#awaitNone("No response", () => this.#cluster.network.unanswered());
+      await this.#awaitResponses();
     }
     program?.stop();
     if (original) await this.#finishOriginal(original);
@@ -126,6 +126,14 @@ class Simulation {
     for (const application of this.#alive) application.close();
     await this.#awaitTasks("A client cannot close", this.#alive);
     await this.#checkLeaks();
+  }
+
+  /** Background pings can overlap forever [P-201], so those that are sent from now on are not awaited. */
+  async #awaitResponses(): Promise<void> {
+    const { network } = this.#cluster;
+    const earlier = new Set(network.unanswered());
+    const isAwaited = (request: string) => earlier.has(request) || !request.includes('"background":true');
+    await this.#awaitNone("No response", () => network.unanswered().filter(isAwaited));
   }
 
   /** Freezes a holder. The checker finds a grant that comes too early, and this one that is late. */

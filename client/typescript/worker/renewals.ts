@@ -197,6 +197,8 @@ export class Renewals {
   /** TTLs of pending acquires, by request id. */
   readonly #ttls = new Map<number, number>();
   #lastId = FIRST_ID;
+  /** How long the server may delay a background ping, or 0 if it does not support them ([P-201]). */
+  #pingDelayMs = 0;
 
   constructor(options: RenewalsOptions) {
     this.#options = options;
@@ -244,11 +246,12 @@ export class Renewals {
         this.unacknowledgedLosses++;
       }
       if (message.push !== "ping") return false;
-      this.#options.send(JSON.stringify({ id: ++this.#lastId, op: "ping" }));
+      this.#ping(++this.#lastId);
       return true;
     }
     if (message.id === null) return false;
     if (message.id <= FIRST_ID) {
+      if ("pingDelay" in message) this.#pingDelayMs = Number(message.pingDelay);
       const ttlMs = this.#ttls.get(message.id);
       this.#ttls.delete(message.id);
       if (ttlMs !== undefined && message.ok) this.keep(message.id, ttlMs);
@@ -274,7 +277,8 @@ export class Renewals {
 
   #arm(target: RenewalId, renewal: Renewal, leftMs = renewal.lifeMs): void {
     renewal.stop();
-    renewal.stop = this.#options.clock.after(leftMs / 4, () => {
+    const earlierMs = target === "session" ? this.#pingDelayMs : 0;
+    renewal.stop = this.#options.clock.after(leftMs / 4 - earlierMs, () => {
       // Allow one renewal in flight per lock, to avoid adding load to a slow store.
       if (renewal.state === "pending") renewal.state = "overdue";
       else this.#renew(target, renewal);
@@ -285,8 +289,12 @@ export class Renewals {
     this.#arm(target, renewal);
     const id = ++this.#lastId;
     this.#sent.set(id, { target, sentMs: this.#options.clock.now() });
-    if (typeof target !== "number") return this.#options.send(JSON.stringify({ id, op: "ping" }));
+    if (typeof target !== "number") return this.#ping(id);
     renewal.state = "pending";
     this.#options.send(JSON.stringify({ id, op: "renew", lock: target }));
+  }
+
+  #ping(id: number): void {
+    this.#options.send(JSON.stringify({ id, op: "ping", background: this.#pingDelayMs > 0 || undefined }));
   }
 }

@@ -56,6 +56,7 @@ interface Call {
   readonly timeoutMs: number;
   /** Infinity once the call has timed out. */
   dueMs: number;
+  hasTimedOut?: true;
   link: Link | undefined;
 }
 
@@ -185,8 +186,11 @@ export class PostgresCalls implements KvCalls, Disposable {
   async #runCalls(): Promise<void> {
     for (let call = this.#calls[0]; call; call = this.#calls[0]) {
       try {
-        const link = call.dueMs < Infinity ? await this.#primary.connect() : undefined;
-        if (link && call.dueMs < Infinity) call.result.resolve(await call.work(call.link = link));
+        const link = call.hasTimedOut ? undefined : await this.#primary.connect();
+        if (link && !call.hasTimedOut) {
+          call.link = link;
+          call.result.resolve(await call.work(link));
+        }
       } catch (error) {
         // The server may have been demoted or deposed. It then refuses writes, or keeps them waiting for a
         // replica, but leaves the connection open, although its address may lead to the new primary by now.
@@ -206,13 +210,13 @@ export class PostgresCalls implements KvCalls, Disposable {
   #timeOut(): void {
     for (const call of this.#calls.filter(({ dueMs }) => dueMs <= performance.now())) {
       call.dueMs = Infinity;
+      call.hasTimedOut = true;
       const text = `no response within ${Math.round(call.timeoutMs)} ms`;
       const hosts = this.#options.hosts.map(hostText).join(", ");
+      const fault = new KvFault(`PostgreSQL at ${hosts}: ${text}`, { ambiguous: false, reason: "failed" });
       // The server may be gone, or deposed. Closing the connection fails the statement.
       if (call.link) call.link.connection.close(text);
-      else {call.result.reject(
-          new KvFault(`PostgreSQL at ${hosts}: ${text}`, { ambiguous: false, reason: "failed" }),
-        );}
+      else call.result.reject(fault);
     }
     this.#setAlarm();
   }

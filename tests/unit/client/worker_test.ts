@@ -480,3 +480,12 @@ Deno.test("[P-18] Renewals pings again after a quarter of the latest validFor", 
   await clock.advance(250);
   equal(sent.length, 2);
 });
+
+Deno.test("[P-201] Renewals pings in the background, and sooner, once the hello has allowed it", async () => {
+  const { clock, sent, renewals } = setUp();
+  equal(renewals.onFrame(`{"id":1,"ok":true,"grace":30000,"pingDelay":500}`), false);
+  renewals.keep("session", 30_000);
+  await clock.advance(7_000);
+  renewals.onFrame(`{"push":"ping"}`);
+  deepEqual(sent.map(({ op, ...rest }) => [op, "background" in rest]), [["ping", true], ["ping", true]]);
+});

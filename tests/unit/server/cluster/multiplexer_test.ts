@@ -44,3 +44,18 @@ Deno.test("[L-17] [I-19] a stream that either side closes ends at the other, and
   ]);
   deepEqual([active.size, standby.size], [1, 1]);
 });
+
+Deno.test("[L-17] a socket that stays silent while its peer is heard elsewhere is closed with its streams", async () => {
+  using listener = Deno.listen({ hostname: "127.0.0.1", port: 0 });
+  const standby = new Multiplexer({ socket: Deno.connect({ port: listener.addr.port }), write: writeAll });
+  using silent = await listener.accept();
+  let closes = 0;
+  standby.open("client", { onMessage() {}, onClose: () => closes++ });
+  await silent.read(new Uint8Array(100));
+  for (let tick = 0; tick < 100; tick++) standby.tick({ isPeerHeard: false });
+  for (let tick = 0; tick < 7; tick++) standby.tick({ isPeerHeard: true });
+  deepEqual(standby.isClosed, false);
+  standby.tick({ isPeerHeard: true });
+  await standby.ended.catch(() => {});
+  deepEqual(closes, 1);
+});
