@@ -1,6 +1,7 @@
 /**
- * WebSocket connections on `Deno.upgradeWebSocket`. Each text message is one JSON frame; the original
- * distrilock's protocol also has binary gob messages.
+ * WebSocket connections on `Deno.upgradeWebSocket`. Each text message is one JSON frame, or several
+ * lines if the client has asked for that [P-2]. The original distrilock's protocol also has binary gob
+ * messages.
  *
  * The runtime's WebSocket cannot pause its input and does not limit the size of a fragmented message, so both
  * are done by throttling the relay in front of it.
@@ -53,6 +54,8 @@ class WebSocketConnection extends FramedConnection {
   readonly #acceptsGob: boolean;
   /** Responses use the encoding of the latest request. Undefined until the first, if there is a choice. */
   #encoding: "json" | "gob" | undefined;
+  /** Whether a message can have several frames. The first message of a native client decides that. */
+  #hasLines: boolean | undefined;
   #wakeWriter: (() => void) | undefined;
   #inbox: string[] = [];
   /** Invalid input that follows the frames in the inbox. */
@@ -103,7 +106,7 @@ class WebSocketConnection extends FramedConnection {
     const socket = this.#socket;
     if (!this.#encoding) await this.#awaitFirstRequest();
     if (!this.#encoding) return;
-    for (const frame of frames) {
+    for (const frame of this.#hasLines ? joinLines(frames) : frames) {
       for (let polls = 0; socket.bufferedAmount > BUFFERED_BYTES_MAX && !this.#hasEnded; polls++) {
         await this.#backOff(polls);
       }
@@ -137,6 +140,11 @@ class WebSocketConnection extends FramedConnection {
     this.#wakeWriter?.();
     if (isIgnored) return;
     if (Buffer.byteLength(data) > this.connections.limits.frameBytesMax) return this.#rejectOversized();
+    this.#hasLines ??= !this.#acceptsGob && typeof data === "string" && data.endsWith("\n\n");
+    if (this.#hasLines && typeof data === "string") {
+      for (const line of data.split("\n")) if (line !== "") this.#inbox.push(line);
+      return this.#wakeReader?.();
+    }
     let frame: string | undefined;
     if (typeof data === "string") frame = data;
     else if (usesGob) frame = readGobRequest(new Uint8Array(data));
@@ -189,4 +197,16 @@ class WebSocketConnection extends FramedConnection {
     await this.connections.scheduler.nextPoll();
     if (polls > 0) await this.sleep(Math.min(2 ** polls, POLL_MS_MAX));
   }
+}
+
+/** Joins frames into messages that are about as large as the runtime's buffer may be. */
+function* joinLines(frames: readonly string[]): Generator<string> {
+  let text = "";
+  for (const frame of frames) {
+    text += `${frame}\n`;
+    if (text.length < BUFFERED_BYTES_MAX) continue;
+    yield text;
+    text = "";
+  }
+  if (text !== "") yield text;
 }

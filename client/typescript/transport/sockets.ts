@@ -10,6 +10,7 @@ import type { Duplex } from "node:stream";
 import { connect as connectTls } from "node:tls";
 import { LineFrames } from "../../protocol/frames.ts";
 import { DenoTlsStream } from "./deno_tls.ts";
+import { FrameBatch } from "./frame_batch.ts";
 import { connectToHost, isResolvedHere, lookupHost } from "./resolver.ts";
 import { type OpenTransport, type Transport, type TransportEvents, unsupported } from "./transport.ts";
 
@@ -20,13 +21,6 @@ const KEEP_ALIVE_MS = 15_000;
 /** Maximum response size. Large enough for a list of 1,000 names, while still bounding memory use. */
 const RESPONSE_BYTES_MAX = 64 * 2 ** 20;
 const READ_BYTES = 64 * 2 ** 10;
-/** A batch of this many frames is written early, so that the server can work while the client continues. */
-const BATCH_FRAMES_MAX = 32;
-/**
- * How many rounds of microtasks a batch stays open, so that the tasks woken by one read share one write.
- * `process.nextTick` would hang applications that are tested with fake timers.
- */
-const BATCH_MICROTASKS = 8;
 
 const SOCKET_OPTIONS = { noDelay: true, keepAlive: true, keepAliveInitialDelay: KEEP_ALIVE_MS } as const;
 
@@ -149,13 +143,13 @@ function describeError({ code = "", message }: Error & { readonly code?: string 
   return isPlain ? "TLS is disabled or incompatible on the server; use distrilock:// for plain TCP" : message;
 }
 
-/** A connected socket. Batches its writes, because a system call costs more than a request. */
+/** A connected socket. */
 export class TcpTransport implements Transport {
   readonly #socket: Duplex;
   readonly #frames = new LineFrames(RESPONSE_BYTES_MAX);
-  #batch: string[] = [];
-  /** A read with a single response wakes a single task, whose request need not wait for others. */
-  #batchMicrotasks = BATCH_MICROTASKS;
+  readonly #batch = new FrameBatch((frames) => {
+    if (this.#socket.writable) this.#socket.write(`${frames.join("\n")}\n`);
+  });
   #closing: ReturnType<typeof setTimeout> | undefined;
 
   constructor(socket: Duplex, events: TransportEvents) {
@@ -163,7 +157,7 @@ export class TcpTransport implements Transport {
     let cause: Error | undefined;
     socket.on("data", (bytes: Uint8Array) => {
       const lines = this.#frames.push(bytes);
-      this.#batchMicrotasks = lines.length === 1 ? 1 : BATCH_MICROTASKS;
+      this.#batch.onRead(lines.length);
       for (const line of lines) events.onMessage(line);
       if (this.#frames.fault !== undefined) socket.destroy(new Error(this.#frames.fault.message));
     });
@@ -177,19 +171,11 @@ export class TcpTransport implements Transport {
   }
 
   send(text: string): void {
-    const count = this.#batch.push(text);
-    if (count === 1) void this.#flushSoon();
-    else if (count === BATCH_FRAMES_MAX) this.flush();
-  }
-
-  async #flushSoon(): Promise<void> {
-    for (let round = 0; round < this.#batchMicrotasks; round++) await undefined;
-    this.flush();
+    this.#batch.add(text);
   }
 
   flush(): void {
-    if (this.#batch.length > 0 && this.#socket.writable) this.#socket.write(`${this.#batch.join("\n")}\n`);
-    this.#batch = [];
+    this.#batch.flush();
   }
 
   close(): void {

@@ -1,9 +1,11 @@
 /**
- * WebSocket: one message per text frame (`docs/internals/protocol.md` [P-2]). Uses the global `WebSocket` of
+ * The WebSocket transport (`docs/internals/protocol.md` [P-2]). Uses the global `WebSocket` of
  * browsers, Deno, Bun and Node 22, or a class that the program provides.
  *
  * @module
  */
+import { FRAME_BYTES_MAX_DEFAULT } from "../../protocol/limits.ts";
+import { FrameBatch } from "./frame_batch.ts";
 import { type OpenTransport, type Transport, type TransportEvents, unsupported } from "./transport.ts";
 
 /** Time limit for the server to confirm the close, in milliseconds. */
@@ -66,6 +68,9 @@ function globalWebSocket(url: URL): WebSocketConstructor {
 class WebSocketTransport implements Transport {
   readonly #socket: WebSocketLike;
   readonly #events: TransportEvents;
+  readonly #batch = new FrameBatch((frames) => this.#write(frames));
+  /** Whether a text frame may have several messages. The first one asks, and a server can accept. */
+  #lines: "unasked" | "asked" | "accepted" = "unasked";
   #cause: Error | undefined;
   #closing: ReturnType<typeof setTimeout> | undefined;
   #ended = false;
@@ -75,7 +80,7 @@ class WebSocketTransport implements Transport {
     this.#events = events;
     socket.addEventListener("message", ({ data }) => {
       if (this.#ended) return;
-      if (typeof data === "string") return events.onMessage(data);
+      if (typeof data === "string") return this.#receive(data);
       this.#cause = new Error("the server sent an unexpected binary frame");
       this.close();
     });
@@ -83,12 +88,36 @@ class WebSocketTransport implements Transport {
     socket.addEventListener("close", () => this.#end());
   }
 
+  #receive(text: string): void {
+    if (!text.endsWith("\n")) return this.#events.onMessage(text);
+    this.#lines = "accepted";
+    const lines = text.slice(0, -1).split("\n");
+    this.#batch.onRead(lines.length);
+    for (const line of lines) this.#events.onMessage(line);
+  }
+
   send(text: string): void {
-    if (this.#socket.readyState === OPEN) this.#socket.send(text);
+    if (this.#lines === "accepted") return this.#batch.add(text);
+    this.#write([this.#lines === "unasked" ? `${text}\n\n` : text]);
+    this.#lines = "asked";
+  }
+
+  flush(): void {
+    this.#batch.flush();
+  }
+
+  #write(frames: readonly string[]): void {
+    if (this.#socket.readyState !== OPEN) return;
+    const joined = frames.join("\n");
+    // The server's limit applies to a whole text frame. A UTF-16 code unit takes up to 3 bytes.
+    for (const text of 3 * joined.length < FRAME_BYTES_MAX_DEFAULT ? [joined] : frames) {
+      this.#socket.send(text);
+    }
   }
 
   close(): void {
     if (this.#closing !== undefined || this.#ended) return;
+    this.flush();
     this.#socket.close();
     // A WebSocket cannot be force-closed, and may stay open indefinitely if the peer is unresponsive.
     this.#closing = setTimeout(() => this.#end(), CLOSE_MS_MAX);
