@@ -613,6 +613,7 @@ export class Service {
       protocols: this.#protocols,
       authenticator,
       handleRequest: app.handle,
+      isTraced: this.#context.tracing !== undefined,
       originGuard,
       tcpPort,
     });

@@ -166,9 +166,9 @@ function readRequest(reader: Reader, fields: Draft): object {
     case "acquire":
       return readAcquire(reader, fields);
     case "lease": {
-      const { yield: _yield, enclosing: _enclosing, ...request } = readAcquire(reader, fields);
+      const request = readAcquire(reader, fields);
       const { key, keyGenerated, idempotencyKey, attempt } = fields;
-      return { ...request, key, keyGenerated, idempotencyKey, ...attempt !== undefined && { attempt } };
+      return Object.assign(request, { key, keyGenerated, idempotencyKey, attempt });
     }
     case "renew":
     case "renewLease":

@@ -224,6 +224,9 @@ const BACKGROUND_OPERATIONS: ReadonlySet<Operation> = new Set([
   "cancel",
 ]);
 
+/** See {@link Pending.call}. */
+const UNTRACED_OPERATIONS: ReadonlySet<Operation> = new Set(["acquire", "release", "lease", "releaseLease"]);
+
 interface Pending {
   readonly op: Operation;
   /** Position in the send order, or undefined while the request is queued. */
@@ -244,8 +247,8 @@ interface Pending {
   /** Creation time on the monotonic clock. */
   readonly createdMs: number;
   /**
-   * The caller's stack trace. Capturing it costs more than the rest of a request, so acquire and release omit
-   * it, and use `withCallerStack` if they fail.
+   * The caller's stack trace. Capturing it costs more than the rest of a request, so the most frequent
+   * operations omit it, and use `withCallerStack` if they fail.
    */
   readonly call: Error | undefined;
   /** Stops the request from keeping the process alive. Idempotent. */
@@ -297,7 +300,7 @@ export class Requests {
     connection?: Connection,
   ): SentRequest<T> {
     const id = ++this.#lastId;
-    const call = op === "acquire" || op === "release" ? undefined : new Error();
+    const call = UNTRACED_OPERATIONS.has(op) ? undefined : new Error();
     if (this.#end !== undefined) return { id, response: Promise.reject(errorFrom(this.#end, call)) };
     const request = inWholeMs({ id, op, ...fields });
     let checked = checkRequest(request);

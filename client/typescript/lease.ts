@@ -204,7 +204,7 @@ class KeyedLease implements Lease {
 
   release(): Promise<void> {
     this.#untilMs = 0;
-    const reference = { ...this.#reference, version: this.#version };
+    const reference = { key: this.#key, name: this.name, token: this.token, version: this.#version };
     return this.#released ??= releaseLease(this.#failover, reference).catch((error) => {
       if (!(error instanceof LockLostError)) this.#released = undefined;
       throw error;
@@ -263,8 +263,9 @@ class KeyedLease implements Lease {
 
 /** Returns 128 random bits. `crypto.randomUUID` is missing in pages that are not served over HTTPS. */
 function randomKey(): string {
-  return Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0"))
-    .join("");
+  let key = "";
+  for (const word of crypto.getRandomValues(new Uint16Array(8))) key += word.toString(16).padStart(4, "0");
+  return key;
 }
 
 /** One call of `Client.lease`, which may try several sessions. */
@@ -293,12 +294,16 @@ export class LeaseCall {
    */
   async send(session: Session, fields: InMs<LockParams>, { signal }: AcquireOptions): Promise<Lease> {
     signal?.throwIfAborted();
-    const { yield: _, ...params } = fields as InMs<LockParams> & { yield?: undefined };
     const sentMs = session.clock.now();
-    const keys = { key: this.#key, keyGenerated: !this.#isKeyShared, idempotencyKey: this.#idempotencyKey };
-    const request = { ...params, ...keys, attempt: this.#attempt };
+    const request: Record<string, unknown> = {
+      key: this.#key,
+      keyGenerated: !this.#isKeyShared,
+      idempotencyKey: this.#idempotencyKey,
+      attempt: this.#attempt,
+    };
+    for (const [field, value] of Object.entries(fields)) if (value !== undefined) request[field] = value;
     const pending = session.requests.send("lease", request, (response) => response);
-    const { key } = request;
+    const key = this.#key;
     let isWithdrawn = false;
     const granted = pending.response.then(async (response) => {
       const isNew = response.new || !this.#isKeyShared;
@@ -316,7 +321,7 @@ export class LeaseCall {
       isWithdrawn = true;
       return this.#withdraw(session, sent);
     };
-    const end = await waitOrCancel(session, sent, { ...params, signal, withdraw });
+    const end = await waitOrCancel(session, sent, { wait: fields.wait, signal, withdraw });
     if (end) throw end.reason;
     try {
       return await keepingAlive(session.clock, granted);
@@ -375,7 +380,7 @@ async function releaseLease(failover: Failover, reference: LeaseReference): Prom
     } catch (error) {
       // The first attempt may have succeeded without its response arriving.
       if (isRepeated && error instanceof LockLostError) return;
-      if (!isStaleVersion(error)) throw error;
+      if (!isStaleVersion(error)) throw error instanceof LockError ? withCallerStack(error) : error;
       // The version only protects the lease from a request that its caller has given up.
       version = error.version;
     }

@@ -39,9 +39,9 @@ export type Call =
 
 export type LeaseRequest = RequestOf<"lease" | "startAttempt" | "getLease" | "renewLease" | "releaseLease">;
 
-/** The lease that a request has found or acquired. A release has none. */
+/** The lease that a request has found, acquired or released. */
 export interface LeaseResult {
-  readonly lease?: Lease | undefined;
+  readonly lease: Lease;
   /** Only for an acquire. False if an earlier call has already reported the lease. */
   readonly isNew?: boolean | undefined;
   /** The caller's attempt. See {@link Leases.describe}. */
@@ -103,23 +103,27 @@ export class Dispatcher {
     return await this.#run(caller, request);
   }
 
-  /** Like {@link call}, for a lease. Call it outside a batch. */
+  /** Like {@link call}, for the lease operations of REST and the native protocol. Call it outside a batch. */
   async callLease(caller: Caller & Pick<Requester, "signal">, request: LeaseRequest): Promise<LeaseResult> {
     const { leases } = this.#options;
-    const holder = { ...caller, key: request.key };
+    const { access, client, forwarding, signal } = caller;
+    const { key } = request;
     if (request.op === "lease") {
-      const { key: _, keyGenerated: isKeyGenerated, idempotencyKey, ...params } = request;
-      const requester = { ...holder, idempotencyKey, isKeyGenerated };
-      return {
-        ...await this.acquireLease(requester, { ...params, op: "acquire" }),
-        attempt: request.attempt,
-      };
+      const { keyGenerated: isKeyGenerated, idempotencyKey, attempt } = request;
+      const requester = { access, client, forwarding, signal, key, idempotencyKey, isKeyGenerated };
+      const command = {
+        ...request,
+        op: "acquire",
+        key: undefined,
+        keyGenerated: undefined,
+        idempotencyKey: undefined,
+      } as const;
+      const { lease, isNew } = await this.acquireLease(requester, command);
+      return { lease, isNew, attempt };
     }
     this.authorize(caller, request);
-    if (request.op === "releaseLease") {
-      await leases.releaseByKey(holder, request);
-      return {};
-    }
+    const holder = { access, client, forwarding, key };
+    if (request.op === "releaseLease") return { lease: await leases.releaseByKey(holder, request) };
     if (request.op === "startAttempt") {
       return { lease: await leases.startAttempt(holder, request), attempt: request.attempt };
     }

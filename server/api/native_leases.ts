@@ -50,8 +50,7 @@ export class NativeLeases {
     // A drain refuses waits itself.
     if (op !== "lease") session.trackResponse(id);
     const caller = { access: session.access, client: session.client, signal: controller.signal };
-    // Leases run their own batches, so start after the current one.
-    void Promise.allSettled([Promise.resolve().then(() => this.#run(caller, request))]).then(([outcome]) =>
+    void this.#run(caller, request).then((outcome) =>
       this.#channel.defer(() => {
         assert(this.#pending.delete(id), "a lease request gets one response");
         session.responded(id);
@@ -72,13 +71,21 @@ export class NativeLeases {
     for (const id of this.#pending.keys()) this.cancel(id);
   }
 
-  async #run(caller: Caller & { readonly signal: AbortSignal }, request: LeaseRequest): Promise<LeaseResult> {
+  async #run(
+    caller: Caller & { readonly signal: AbortSignal },
+    request: LeaseRequest,
+  ): Promise<PromiseSettledResult<LeaseResult>> {
     const { dispatcher, leases, sessions: { clock } } = this.#options;
-    const sinceMs = clock.now();
-    const result = await dispatcher.callLease(caller, request);
-    const { lease, isNew } = result;
-    if (lease && isNew && clock.now() - sinceMs > LONG_WAIT_MS) await leases.requireRenewal(lease);
-    return result;
+    // Leases run their own batches, so start after the current one.
+    await undefined;
+    try {
+      const sinceMs = clock.now();
+      const value = await dispatcher.callLease(caller, request);
+      if (value.isNew && clock.now() - sinceMs > LONG_WAIT_MS) await leases.requireRenewal(value.lease);
+      return { status: "fulfilled", value };
+    } catch (reason) {
+      return { status: "rejected", reason };
+    }
   }
 
   /** Describes the lease only now, because it may have ended since the request completed. */
@@ -88,7 +95,8 @@ export class NativeLeases {
     let frame: string;
     try {
       if (outcome.status === "rejected") throw outcome.reason;
-      frame = encodeMessage({ id, ok: true, ...lease && leases.describe(lease, attempt), new: isNew });
+      const state = op === "releaseLease" ? undefined : leases.describe(outcome.value.lease, attempt);
+      frame = encodeMessage(Object.assign({ id, ok: true as const }, state, { new: isNew }));
     } catch (error) {
       frame = errorFrame(id, faultOf(error));
     }

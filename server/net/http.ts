@@ -60,6 +60,7 @@ export interface HttpServerOptions {
   readonly originGuard: OriginGuard;
   /** Handles every request that is not a WebSocket upgrade. Never rejects. */
   readonly handleRequest: RequestHandler;
+  readonly isTraced: boolean;
   /** Returns the port to name in the error for TCP clients that connect to the HTTP port. */
   readonly tcpPort: () => number | undefined;
 }
@@ -173,7 +174,7 @@ export class HttpServer {
     relay.consumed(headBytes(incoming));
     // A failed delivery is handled through the relay.
     this.#responses.set(relay, info.completed.catch(() => {}));
-    const payload = await readBody(incoming, connections.limits);
+    const payload = await readBody(incoming, connections.limits, relay.setBodyTimeout);
     if (payload instanceof Uint8Array) relay.consumed(payload.length);
     const request = new HttpRequest(incoming, relay.peer, payload);
     request.forwarding = relay.forwarding;
@@ -196,11 +197,12 @@ export class HttpServer {
     // A standby must get a new connection in order to forward the next request.
     const isLast = hasOffer || coding !== "chunked" || connections.outputGate?.isClosed === true;
     relay.hasSentLastResponse = isLast;
-    const extra = { ...originGuard.corsHeaders(request.headers), ...isLast && { connection: "close" } };
+    const cors = originGuard.corsHeaders(request.headers);
+    const all = cors || isLast ? { ...headers, ...cors, ...isLast && { connection: "close" } } : headers;
     if (body instanceof ResponseStream) this.#stream(body, relay);
     else this.#awaitNextRequest(relay);
     const content = body instanceof ResponseStream ? body.readable : body || null;
-    return new Response(content, { status, headers: { ...headers, ...extra } });
+    return new Response(content, { status, headers: all });
   }
 
   /** Responds to invalid hosts, foreign web pages and CORS preflights. */
@@ -228,8 +230,9 @@ export class HttpServer {
     if (relay.hasHungUp) request.abort();
     this.#executing.add(request);
     let response = await new Promise<HttpResponse>((resolve) => {
-      // Bound to the async context, so that queued work stays in the trace of its request.
-      void connections.scheduler.run(AsyncLocalStorage.bind(() => resolve(this.#route(request, relay))));
+      const route = () => resolve(this.#route(request, relay));
+      // Queued work stays in the trace of its request only if it is bound to the async context.
+      void connections.scheduler.run(this.#options.isTraced ? AsyncLocalStorage.bind(route) : route);
     });
     this.#executing.delete(request);
     const { outputGate } = connections;

@@ -5,6 +5,7 @@
  *
  * @module
  */
+import { Alarm } from "../runtime/alarm.ts";
 import { assert } from "../runtime/assert.ts";
 import { RELAY_DESCRIPTORS } from "../runtime/limits.ts";
 import type { Forwarding } from "../session/session.ts";
@@ -39,7 +40,9 @@ export class Relay implements Evictable {
   /** "discarding": input is no longer forwarded, but output is. */
   #state: "open" | "discarding" | "closed" = "open";
   #output: Promise<void> | undefined;
-  #timer: ReturnType<typeof setTimeout> | undefined;
+  readonly #timeout = new Alarm(() => performance.now(), () => this.destroy());
+  readonly #bodyTimeout = new Alarm(() => performance.now(), () => this.#onBodyTimeout?.());
+  #onBodyTimeout: (() => void) | undefined;
 
   constructor(client: Socket, connections: Connections) {
     this.peer = client.remoteAddr.hostname;
@@ -78,9 +81,15 @@ export class Relay implements Evictable {
   setTimeout(ms: number): void {
     // Once the relay is closing, the timeout that bounds the close stays in force.
     if (this.hasHungUp) return;
-    clearTimeout(this.#timer);
-    if (ms !== Infinity) this.#timer = setTimeout(() => this.destroy(), ms);
+    this.#timeout.set(performance.now() + ms);
   }
+
+  /** Calls `onTimeout` after `ms`, unless the next call comes first. Infinity only cancels. */
+  readonly setBodyTimeout = (ms: number, onTimeout?: () => void): void => {
+    if (this.#state === "closed") return onTimeout?.();
+    this.#onBodyTimeout = onTimeout;
+    this.#bodyTimeout.set(performance.now() + ms);
+  };
 
   /** Records that the server has parsed a request of about this size. */
   consumed(bytes: number): void {
@@ -94,8 +103,7 @@ export class Relay implements Evictable {
   /** Ends the input, relays the remaining output for at most `timeoutMs`, and closes. */
   async finish(timeoutMs: number): Promise<void> {
     if (this.#state === "closed") return;
-    clearTimeout(this.#timer);
-    this.#timer = setTimeout(() => this.destroy(), timeoutMs);
+    this.#timeout.set(performance.now() + timeoutMs);
     this.#hangUp();
     // This fails if the server has closed first, in which case the output ends by itself.
     await this.#inner?.closeWrite().catch(() => {});
@@ -106,7 +114,9 @@ export class Relay implements Evictable {
   destroy(): void {
     if (this.#state === "closed") return;
     this.#state = "closed";
-    clearTimeout(this.#timer);
+    this.#timeout.stop();
+    this.#bodyTimeout.stop();
+    this.#onBodyTimeout?.();
     this.#client.close();
     this.#closeInner();
     this.#connections.limiter.remove(this);

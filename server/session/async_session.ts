@@ -88,7 +88,7 @@ export class AsyncSession implements SessionListener {
    * another client than the one that has opened the session, or have another access key.
    */
   updateCaller({ access, client }: Caller, repeated = 0): void {
-    if (this.#session) Object.assign(this.#session, { access, sender: client });
+    if (this.#session) [this.#session.access, this.#session.sender] = [access, client];
     const pending = this.#pending.get(repeated);
     if (pending) pending.access = access;
   }

@@ -26,11 +26,11 @@
  */
 import { createHash } from "node:crypto";
 import { WAIT_MS_MAX } from "../../client/protocol/limits.ts";
-import type { Checked, Fenced, HeldLock, LeaseResponse, ValueBlock } from "../../client/protocol/messages.ts";
+import type { Checked, Fenced, LeaseResponse, ValueBlock } from "../../client/protocol/messages.ts";
 import { covers, type Mode } from "../../client/protocol/modes.ts";
 import { isSameClient } from "../../client/protocol/text.ts";
 import { publicGrants } from "../lock/paths.ts";
-import { grantedNames, type LockRequest } from "../lock/request.ts";
+import { addTo, grantedNames, type LockRequest, removeFrom } from "../lock/request.ts";
 import { heldLock, toFenced } from "../lock/responses.ts";
 import { assert } from "../runtime/assert.ts";
 import { deferred, find } from "../runtime/portable.ts";
@@ -106,7 +106,7 @@ export interface Precondition {
 }
 
 /** A lease as its holder sees it. */
-export type LeaseState = Omit<LeaseResponse, "id" | "ok"> & Pick<HeldLock, "keptUntil">;
+export type LeaseState = Omit<LeaseResponse, "id" | "ok"> & { readonly keptUntil?: number | undefined };
 
 /** A lease with its bookkeeping. The module header describes the states. */
 interface TrackedLease extends Lease {
@@ -146,6 +146,10 @@ interface Holder {
   readonly id: string;
   readonly session: AsyncSession;
   readonly leases: Map<number, TrackedLease>;
+  /** The leases by their {@link TrackedLease.names}. Built once the key has several. */
+  byName?: Map<string, Set<TrackedLease>> | undefined;
+  /** Its entry in `Leases.#sessionIds`. A restored holder has none. */
+  readonly subjectAndKey: string | undefined;
 }
 
 /** All leases of this daemon. Methods fail with a {@link Refusal}, and must be called outside a batch. */
@@ -153,6 +157,10 @@ export class Leases {
   readonly #options: LeasesOptions;
   /** By session id. */
   readonly #holders = new Map<string, Holder>();
+  /** By {@link Lease.id}. */
+  readonly #leases = new Map<string, TrackedLease>();
+  /** The session ids of the holders, by subject and key. Deriving an id costs more than a whole lock. */
+  readonly #sessionIds = new Map<string, string>();
   readonly #idempotencyKeys: IdempotencyKeys<TrackedLease>;
   /** Keeps request ids rising across the sessions of reused keys, so that no lease id or version repeats. */
   #lastRequest = 0;
@@ -178,7 +186,7 @@ export class Leases {
 
   /** The number of held and awaited leases. */
   get size(): number {
-    return [...this.#holders.values()].reduce((sum, { leases }) => sum + leases.size, 0);
+    return this.#leases.size;
   }
 
   /**
@@ -192,8 +200,9 @@ export class Leases {
   }
 
   /** Includes the subject, so that a leaked or guessed key is useless to other subjects. */
-  #sessionIdOf({ access, key }: KeyHolder): string {
-    return this.derive("session", access.subject, key);
+  #sessionIdOf(caller: KeyHolder): string {
+    return this.#sessionIds.get(subjectAndKey(caller)) ??
+      this.derive("session", caller.access.subject, caller.key);
   }
 
   /**
@@ -207,10 +216,10 @@ export class Leases {
     const idempotencyKey = requester.idempotencyKey && scopedKey(requester.access, requester.idempotencyKey);
     const original = this.#findOriginal(sessionId, command, idempotencyKey);
     const joined = original ? undefined : this.#findSame(sessionId, command);
-    const lease = original ?? joined ??
-      this.#begin(sessionId, command, { ...requester, idempotencyKey });
+    const lease = original ?? joined ?? this.#begin(sessionId, command, requester, idempotencyKey);
     lease.session.updateCaller(requester, lease.request);
-    await this.#awaitGrant(lease, requester, (original ?? joined) && command.wait);
+    const isReady = lease.state === "held" && !requester.signal.aborted;
+    await (isReady ? undefined : this.#awaitGrant(lease, requester, (original ?? joined) && command.wait));
     if (lease.state === "ended") throw lease.refusal ?? lease.session.closeError ?? notHeld(lease.id);
     const { ttl, atLeast, attempt } = command;
     // Once a worker has started an attempt, an acquire with the key alone must not get that worker's token.
@@ -324,7 +333,7 @@ export class Leases {
     const holder = this.#holders.get(this.#sessionIdOf(caller));
     if (!holder) return undefined;
     holder.session.updateCaller(caller);
-    if (name !== undefined) return find(holder.leases.values(), (lease) => namesOf(lease).includes(name));
+    if (name !== undefined) return find(leasesOn(holder, [name]), (lease) => namesOf(lease).includes(name));
     if (holder.leases.size <= 1) return holder.leases.values().next().value;
     throw new Refusal({ code: "BAD_REQUEST", message: "This key has several leases. Specify the name." });
   }
@@ -364,11 +373,15 @@ export class Leases {
     if (current !== undefined && current !== attempt) throw superseded(current);
     const { store, clock } = this.#options.sessions;
     const lock = lockOf(lease);
-    const { lock: _, expires, all, ...state } = heldLock(lock, store.epochMs);
+    const { name, slot, mode, token, keptUntil, expires, all } = heldLock(lock, store.epochMs);
     assert(expires !== undefined, "a lease expires");
     const leftMs = expires - store.epochMs - clock.now();
     return {
-      ...state,
+      name,
+      slot,
+      mode,
+      token,
+      keptUntil,
       guarantee: store.guarantee,
       value: lease.value,
       all: lease.fenced ? publicGrants(lease.fenced) : all,
@@ -449,8 +462,8 @@ export class Leases {
 
   /** Releases a lease by its {@link Lease.id}. */
   async releaseById(caller: KeyHolder, id: string, precondition: Precondition): Promise<void> {
-    const [sessionId, request] = id.split(".");
-    if (!this.#byId(id) && sessionId === this.#sessionIdOf(caller)) {
+    const [sessionId, request] = this.#byId(id) ? [] : id.split(".");
+    if (sessionId === this.#sessionIdOf(caller)) {
       this.#refuseIfReserved(caller, { ...precondition, request: Number(request), isExact: true });
     }
     await this.release(this.findById(caller, id), precondition);
@@ -517,9 +530,7 @@ export class Leases {
   }
 
   #byId(id: string): TrackedLease | undefined {
-    const [sessionId = "", request] = id.split(".");
-    const lease = this.#holders.get(sessionId)?.leases.get(Number(request));
-    return lease?.id === id ? lease : undefined;
+    return this.#leases.get(id);
   }
 
   /** Returns the lease of an earlier request with the same idempotency key. */
@@ -539,8 +550,10 @@ export class Leases {
 
   /** Returns the lease that the key already holds or awaits on the requested names. */
   #findSame(sessionId: string, command: LeaseCommand): TrackedLease | undefined {
+    const holder = this.#holders.get(sessionId);
+    if (!holder) return undefined;
     const { names, mode, tree = false, any = names.length } = command;
-    for (const lease of this.#holders.get(sessionId)?.leases.values() ?? []) {
+    for (const lease of leasesOn(holder, names)) {
       const own = namesOf(lease);
       const shared = names.filter((name) => own.includes(name));
       if (shared.length === 0 || lease.releases > 0) continue;
@@ -556,11 +569,16 @@ export class Leases {
   }
 
   /** Creates a WAITING lease, and sends its acquire to the store. */
-  #begin(sessionId: string, command: LeaseCommand, requester: Requester): TrackedLease {
-    const { access: { account }, idempotencyKey } = requester;
+  #begin(
+    sessionId: string,
+    command: LeaseCommand,
+    requester: Requester,
+    idempotencyKey?: string,
+  ): TrackedLease {
+    const { account } = requester.access;
     const { names, mode, tree: isTree = false } = command;
     const holder = this.#holders.get(sessionId) ??
-      this.#addHolder(sessionId, AsyncSession.open(this.#options, requester, { sessionId }));
+      this.#addHolder(sessionId, AsyncSession.open(this.#options, requester, { sessionId }), requester);
     const { session } = holder;
     session.updateCaller(requester);
     if (!requester.isKeyNew) {
@@ -644,27 +662,39 @@ export class Leases {
     this.#end(lease);
   }
 
-  #addHolder(id: string, session: AsyncSession): Holder {
-    const holder: Holder = { id, session, leases: new Map() };
+  #addHolder(id: string, session: AsyncSession, caller?: KeyHolder): Holder {
+    const holder: Holder = { id, session, leases: new Map(), subjectAndKey: caller && subjectAndKey(caller) };
     this.#holders.set(id, holder);
+    if (holder.subjectAndKey !== undefined) this.#sessionIds.set(holder.subjectAndKey, id);
     session.onLoss = (lost) => {
       const ended = lost === "all" ? [...holder.leases.values()] : [holder.leases.get(lost)];
       for (const lease of ended) if (lease) this.#end(lease);
-      if (lost === "all") this.#holders.delete(id);
+      if (lost === "all") this.#removeHolder(holder);
     };
     return holder;
   }
 
+  #removeHolder({ id, subjectAndKey }: Holder): void {
+    this.#holders.delete(id);
+    if (subjectAndKey !== undefined) this.#sessionIds.delete(subjectAndKey);
+  }
+
   #add(
-    { id: sessionId, session, leases }: Holder,
-    params: Pick<
+    { id: sessionId, session, leases, byName }: Holder,
+    { request, names, spareCount, mode, isTree, slotCount, account }: Pick<
       TrackedLease,
       "request" | "names" | "spareCount" | "mode" | "isTree" | "slotCount" | "account"
     >,
   ): TrackedLease {
     const lease: TrackedLease = {
-      ...params,
-      id: `${sessionId}.${params.request}`,
+      id: `${sessionId}.${request}`,
+      request,
+      names,
+      spareCount,
+      mode,
+      isTree,
+      slotCount,
+      account,
       sessionId,
       session,
       state: "waiting",
@@ -673,8 +703,13 @@ export class Leases {
       responses: 0,
       isPromised: false,
       releases: 0,
+      fenced: undefined,
+      idempotencyKey: undefined,
+      reportedTo: undefined,
     };
     leases.set(lease.request, lease);
+    this.#leases.set(lease.id, lease);
+    if (byName) { for (const name of lease.names) addTo(byName, name, lease); }
     return lease;
   }
 
@@ -720,6 +755,8 @@ export class Leases {
     const holder = this.#holders.get(sessionId);
     assert(holder, "a key's session outlives its leases");
     holder.leases.delete(lease.request);
+    this.#leases.delete(lease.id);
+    if (holder.byName) { for (const name of lease.names) removeFrom(holder.byName, name, lease); }
     this.#closeIfEmpty(holder);
   }
 
@@ -728,10 +765,28 @@ export class Leases {
     if (holder.leases.size > 0) return;
     void Promise.resolve().then(() => {
       if (holder.leases.size > 0 || this.#holders.get(holder.id) !== holder) return;
-      this.#holders.delete(holder.id);
+      this.#removeHolder(holder);
       holder.session.end();
     });
   }
+}
+
+/** The length keeps different pairs apart. */
+function subjectAndKey({ access: { subject }, key }: KeyHolder): string {
+  return `${subject.length} ${subject}${key}`;
+}
+
+/** Returns the leases of a key that may have one of `names`, the oldest first. */
+function leasesOn(holder: Holder, names: readonly string[]): Iterable<TrackedLease> {
+  if (holder.leases.size <= 1) return holder.leases.values();
+  if (!holder.byName) {
+    holder.byName = new Map();
+    for (const lease of holder.leases.values()) {
+      for (const name of lease.names) addTo(holder.byName, name, lease);
+    }
+  }
+  const found = new Set(names.flatMap((name) => [...holder.byName!.get(name) ?? []]));
+  return [...found].sort((one, other) => one.request - other.request);
 }
 
 /** Returns the names that a lease holds, which with `any` are fewer than it has waited for. */

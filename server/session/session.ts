@@ -253,18 +253,14 @@ export function isConnectionless(transport: string | undefined): boolean {
  * so that they cannot leak into logs.
  */
 export class Secret {
-  readonly #digest: Buffer;
+  /** The hex-encoded digest, which can verify the secret but does not reveal it. */
+  readonly digest: string;
   #text: string | undefined;
 
   /** Takes the plaintext, or the {@link digest} that a journal has kept. */
   constructor(secret: string | { readonly digest: string }) {
-    this.#digest = typeof secret === "string" ? digestOf(secret) : Buffer.from(secret.digest, "hex");
+    this.digest = typeof secret === "string" ? digestOf(secret).toString("hex") : secret.digest;
     this.#text = typeof secret === "string" ? secret : undefined;
-  }
-
-  /** The hex-encoded digest, which can verify the secret but does not reveal it. */
-  get digest(): string {
-    return this.#digest.toString("hex");
   }
 
   /** Returns the plaintext on the first call, and undefined afterwards. */
@@ -276,7 +272,7 @@ export class Secret {
 
   /** Compares `text` with the secret in constant time. */
   matches(text: string): boolean {
-    return timingSafeEqual(this.#digest, digestOf(text));
+    return timingSafeEqual(Buffer.from(this.digest, "hex"), digestOf(text));
   }
 }
 

@@ -200,8 +200,9 @@ export class Sessions {
     // TTL.
     const leaseGraceMs = this.store.isJournaled ? LIFE_MS_MAX : 0;
     const id = (lease?.sessionId ?? this.#options.newId()) as SessionId;
-    const fields = { id, client, access, listener, transport, isJobsOnly, lastResumeId: 0 };
-    const session = this.#create({ ...fields, graceMs: lease ? leaseGraceMs : graceMs });
+    const fields = { id, client, access, listener, transport, isJobsOnly, lastResumeId: 0, graceMs };
+    if (lease) fields.graceMs = leaseGraceMs;
+    const session = this.#create(fields);
     session.isVisitor = isQueryOnly && this.drain.remainingMs(listener) !== undefined;
     return session;
   }
@@ -230,7 +231,9 @@ export class Sessions {
   ): Session {
     const { id, client, access: { subject, account }, transport, graceMs, proxy, isJobsOnly } = fields;
     const sinceMs = this.clock.now();
-    const secret = graceMs > 0 ? new Secret(this.#options.newSecret()) : undefined;
+    let secret: Secret | undefined;
+    // Nobody resumes a session of leases, so it gets a secret that is never revealed.
+    if (graceMs > 0) secret = transport === "lease" ? this.#decoy : new Secret(this.#options.newSecret());
     const locks = this.store.table.openSession(id, client, sinceMs, {
       graceMs,
       digest: secret?.digest,
@@ -240,7 +243,7 @@ export class Sessions {
       proxy,
       isJobsOnly,
     });
-    const session = new Session({ ...fields, locks, secret, sinceMs }, this);
+    const session = new Session(Object.assign(fields, { locks, secret, sinceMs }), this);
     this.counts.opened++;
     this.#sessions.set(id, session);
     this.#ids.added(id);

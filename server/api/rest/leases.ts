@@ -15,6 +15,7 @@ import {
   type Precondition,
   type Requester,
 } from "../../session/leases.ts";
+import type { LeaseRequest } from "../dispatcher.ts";
 import { WAIT_SLACK_MS } from "../protocol_handler.ts";
 import type { HttpContext, Routes } from "./context.ts";
 import { badRequest } from "./problem.ts";
@@ -25,10 +26,17 @@ import { type HttpResponse, json } from "./response.ts";
 export const KEY_BYTES = 24;
 
 export function leaseRoutes(context: HttpContext): Routes {
-  const { leases } = context;
+  const { leases, dispatcher } = context;
+  /** Runs the native operation on the lease of the request's key. */
+  const call = (request: HttpRequest, op: Exclude<LeaseRequest["op"], "lease">, fields: () => Fields) => {
+    const { key } = keyHolderOf(request);
+    return dispatcher.callLease(request.caller, readRest(op, fields(), { key }) as LeaseRequest);
+  };
+  const change = async (request: HttpRequest, op: "renewLease" | "startAttempt") => {
+    const { lease, attempt } = await call(request, op, () => request.bodyFields());
+    return stateResponse(leases, lease, attempt);
+  };
   const byId = (request: HttpRequest) => findById(request, leases);
-  const readRelease = (request: HttpRequest, holder: KeyHolder) =>
-    readRest("releaseLease", releaseFields(request), { key: holder.key });
   return {
     "POST /v1/locks": (request) => acquire(request, context),
     "GET /v1/locks/:lock": (request) => currentState(leases, byId(request)),
@@ -43,10 +51,9 @@ export function leaseRoutes(context: HttpContext): Routes {
     "POST /v1/locks/:lock/renew": async (request) => {
       const lease = byId(request);
       const { precondition, fields } = splitPrecondition(request.bodyFields());
-      return await renew(leases, lease, {
-        ...readRest("renew", fields, { lock: lease.request }),
-        ...precondition,
-      });
+      const attempt = leases.attemptOf(lease);
+      await leases.renew(lease, { ...readRest("renew", fields, { lock: lease.request }), ...precondition });
+      return stateResponse(leases, lease, attempt);
     },
     "POST /v1/locks/:lock/convert": (request) => convert(request, context),
     "POST /v1/locks/:lock/verify": (request) => verify(request, leases),
@@ -69,23 +76,16 @@ export function leaseRoutes(context: HttpContext): Routes {
       return currentState(leases, leases.find(holder, selector));
     },
     "DELETE /v1/lease": async (request) => {
-      const holder = keyHolderOf(request);
-      return json({ lock: (await leases.releaseByKey(holder, readRelease(request, holder))).id });
+      const { lease } = await call(request, "releaseLease", () => releaseFields(request));
+      return json({ lock: lease.id });
     },
     "POST /v1/lease/cancel": async (request) => {
       const holder = keyHolderOf(request);
-      return json({ lock: (await leases.cancel(holder, readRelease(request, holder))).id });
+      const selector = readRest("releaseLease", releaseFields(request), { key: holder.key });
+      return json({ lock: (await leases.cancel(holder, selector)).id });
     },
-    "POST /v1/lease/renew": async (request) => {
-      const holder = keyHolderOf(request);
-      const command = readRest("renewLease", request.bodyFields(), { key: holder.key });
-      return await renew(leases, leases.find(holder, command), command);
-    },
-    "POST /v1/lease/attempt": async (request) => {
-      const holder = keyHolderOf(request);
-      const command = readRest("startAttempt", request.bodyFields(), { key: holder.key });
-      return stateResponse(leases, await leases.startAttempt(holder, command), command.attempt);
-    },
+    "POST /v1/lease/renew": (request) => change(request, "renewLease"),
+    "POST /v1/lease/attempt": (request) => change(request, "startAttempt"),
   };
 }
 
@@ -127,7 +127,7 @@ function readKeyHeader({ headers }: HttpRequest, name: string): string | undefin
 function keyHolderOf(request: HttpRequest): KeyHolder {
   const key = readKeyHeader(request, "Distrilock-Key");
   if (key === undefined) throw badRequest("Lease key required: pass it in the Distrilock-Key header.");
-  return { ...request.caller, key };
+  return Object.assign(request.caller, { key });
 }
 
 /** Looks up the lease whose id is in the path. Throws a {@link Refusal}. */
@@ -142,16 +142,6 @@ function leaseIdOf(request: HttpRequest): string {
   throw new Refusal({ code: "NOT_HELD", message });
 }
 
-async function renew(
-  leases: Leases,
-  lease: Lease,
-  renewal: Parameters<Leases["renew"]>[1],
-): Promise<HttpResponse> {
-  const attempt = leases.attemptOf(lease);
-  await leases.renew(lease, renewal);
-  return stateResponse(leases, lease, attempt);
-}
-
 function currentState(leases: Leases, lease: Lease): HttpResponse {
   return stateResponse(leases, lease, leases.attemptOf(lease));
 }
@@ -163,12 +153,18 @@ function stateResponse(
   attempt: number | undefined,
   grant?: { key: string; new: boolean; warning?: string | undefined },
 ): HttpResponse {
-  const state = { lock: lease.id, session: lease.sessionId, ...grant, ...leases.describe(lease, attempt) };
+  const state = Object.assign(
+    { lock: lease.id, session: lease.sessionId },
+    grant,
+    leases.describe(lease, attempt),
+  );
+  const { expiresIn } = state;
   const delayed = (ms: number) => {
-    const body = { ...state, expiresIn: Math.max(0, Math.floor(state.expiresIn - ms)) };
+    const body = Object.assign(state, { expiresIn: Math.max(0, Math.floor(expiresIn - ms)) });
     return grant ? json(body, 201, { location: `/v1/locks/${lease.id}` }) : json(body);
   };
-  return { ...delayed(0), delayed };
+  const { status, headers, body } = delayed(0);
+  return { status, headers, body, delayed };
 }
 
 /**
@@ -185,7 +181,7 @@ export async function acquireOverHttp(
   const { caller } = request;
   request.confirmWithinMs = Math.min(request.confirmWithinMs, WAIT_SLACK_MS);
   const pollConnection = () => new Promise<void>((resolve) => setTimeout(resolve, 0));
-  const requester = { ...caller, ...keys, client: client ?? caller.client, pollConnection };
+  const requester = Object.assign(caller, keys, { client: client ?? caller.client, pollConnection });
   const grant = await dispatcher.acquireLease(requester, command);
   request.onReplaced = () => leases.withdraw(grant.lease);
   if (keys.isKeyNew) request.onUndelivered = request.onReplaced;
@@ -206,7 +202,7 @@ async function acquire(request: HttpRequest, context: HttpContext): Promise<Http
     (idempotencyKey && leases.derive("retry", request.access.subject, idempotencyKey));
   const key = knownKey ?? randomString(KEY_BYTES);
   const keys = { key, idempotencyKey, isKeyNew: knownKey === undefined, isKeyGenerated: !givenKey };
-  const { lease, isNew } = await acquireOverHttp(request, context, { ...params, ...keys });
+  const { lease, isNew } = await acquireOverHttp(request, context, Object.assign(keys, params));
   if (mustRenew && isNew) await leases.requireRenewal(lease);
   const grant = { key, new: isNew || givenKey === undefined, warning: unitWarning(fields) };
   return stateResponse(leases, lease, params.command.attempt, grant);

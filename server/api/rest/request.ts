@@ -78,6 +78,7 @@ export class HttpRequest {
   /** Parses the query string, rejecting duplicates. The `typed` parameters are integers or booleans. */
   queryFields(...typed: readonly string[]): Fields {
     const fields: Record<string, unknown> = {};
+    if (this.query === "") return fields;
     for (const [name, text] of new URLSearchParams(this.query)) {
       if (Object.hasOwn(fields, name)) {
         throw badRequest(`Duplicate query parameter ${JSON.stringify(name)}.`);
@@ -153,19 +154,25 @@ const UTF_8 = new TextDecoder("utf-8", { fatal: true });
 type Body = Uint8Array | Refusal | undefined;
 
 /** Reads a request body within the limits on size and time [H-1]. Never rejects. */
-export async function readBody(request: Request, { frameBytesMax, helloTimeoutMs }: Limits): Promise<Body> {
+export async function readBody(
+  request: Request,
+  { frameBytesMax, helloTimeoutMs }: Limits,
+  setBodyTimeout: (ms: number, onTimeout?: () => void) => void,
+): Promise<Body> {
   const isChunked = request.headers.has("transfer-encoding");
   const length = Number(request.headers.get("content-length"));
   if (!isChunked && length === 0) return undefined;
   if (length > frameBytesMax) return tooLarge(frameBytesMax);
   const { promise, resolve } = Promise.withResolvers<Body>();
-  const timer = setTimeout(() => {
+  setBodyTimeout(helloTimeoutMs, () => {
     const message = `The request body was not received within ${helloTimeoutMs} ms.`;
     resolve(new Refusal({ code: "TIMEOUT", message }));
-  }, helloTimeoutMs);
+  });
   const reading = isChunked ? readChunks(request, frameBytesMax) : request.bytes();
   reading.then(resolve, () => resolve(badRequest("The request body was truncated.")));
-  return await promise.finally(() => clearTimeout(timer));
+  const body = await promise;
+  setBodyTimeout(Infinity);
+  return body;
 }
 
 async function readChunks({ body }: Request, bytesMax: number): Promise<Body> {
@@ -330,7 +337,7 @@ export function readRest<O extends Operation>(op: O, fields: Fields, own: Fields
     if (Object.hasOwn(fields, name)) throw badRequest(`Unknown field "${name}".`);
   }
   checkUnits(fields);
-  const request = checkRequest({ ...inMs(fields, badRequest), ...own, id: 1, op });
+  const request = checkRequest(Object.assign({}, inMs(fields, badRequest), own, { id: 1, op }));
   if ("fault" in request) throw new Refusal({ code: request.code, message: request.message });
   return request as unknown as Checked<O>;
 }

@@ -7,7 +7,7 @@
 export interface HttpResponse {
   readonly status: number;
   readonly headers: Readonly<Record<string, string>>;
-  readonly body?: string | ResponseStream;
+  readonly body?: string | ResponseStream | undefined;
   /**
    * Returns the response with its relative times corrected, after the output gate has held it back for `ms`.
    */
