@@ -14,7 +14,6 @@ import type {
   Party,
 } from "../../client/protocol/messages.ts";
 import { clientText } from "../../client/protocol/text.ts";
-import { take } from "../runtime/portable.ts";
 import type { Admitter } from "./admission.ts";
 import type {
   EffectSink,

@@ -3,7 +3,7 @@
  * protocol, REST, Terraform and DoubleDutch all use this module. See
  * `docs/internals/design/request-path.md#leases`.
  *
- * A key has one session, whose id is a keyed hash of the key and its subject. That id is all that is stored,
+ * A key has one session, whose id is a keyed hash of the key and its subject. Only that id is journaled,
  * so no key can leak, and any daemon that has the session finds it without a table.
  *
  * ```text

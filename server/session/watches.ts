@@ -88,6 +88,8 @@ export function isSameFilter(a: NameFilter, b: NameFilter): boolean {
 }
 
 interface Watch extends NameFilter {
+  /** The text with which all selected names start. */
+  readonly start: string;
   readonly session: SessionId;
   readonly id: number;
   readonly pattern: NamePattern | undefined;
@@ -97,7 +99,10 @@ interface Watch extends NameFilter {
 export class Watches {
   readonly #options: WatchesOptions;
   readonly #bySession = new Map<SessionId, Map<number, Watch>>();
-  /** FOLLOWING watches, indexed by prefix length and then by prefix: an event costs one lookup per length. */
+  /**
+   * FOLLOWING watches, indexed by the length of their start, and then by it: an event costs one lookup per
+   * length.
+   */
   readonly #following: (Map<string, Set<Watch>> | undefined)[] = [];
   readonly #behind = new Set<Watch>();
   /** For each slow holder, the latest yield notice per lock. */
@@ -143,7 +148,7 @@ export class Watches {
     if (!watches || !watch) return false;
     watches.delete(id);
     if (watches.size === 0) this.#bySession.delete(session);
-    if (!this.#behind.delete(watch)) removeFrom(this.#indexFor(watch), watch.prefix, watch);
+    if (!this.#behind.delete(watch)) removeFrom(this.#indexFor(watch), watch.start, watch);
     if (this.#bySession.size === 0) this.#options.table.watch(undefined);
     return true;
   }
@@ -190,7 +195,7 @@ export class Watches {
   /** Throws when the indexes disagree. */
   checkInvariants(): void {
     for (const watch of this.#all()) {
-      const follows = this.#indexFor(watch).get(watch.prefix)?.has(watch) ?? false;
+      const follows = this.#indexFor(watch).get(watch.start)?.has(watch) ?? false;
       assert(follows !== this.#behind.has(watch), "a watch is either following or behind");
     }
     const sets = this.#following.flatMap((index) => [...index?.values() ?? []]);
@@ -202,8 +207,8 @@ export class Watches {
     for (const watches of this.#bySession.values()) yield* watches.values();
   }
 
-  #indexFor({ prefix }: Watch): Map<string, Set<Watch>> {
-    return this.#following[prefix.length] ??= new Map();
+  #indexFor({ start }: Watch): Map<string, Set<Watch>> {
+    return this.#following[start.length] ??= new Map();
   }
 
   #add(session: SessionId, id: number, { prefix, name }: NameFilter): Watch {
@@ -211,9 +216,10 @@ export class Watches {
     // Building events is costly, so the table does it only while there is a watch.
     if (this.#bySession.size === 0) table.watch((event) => this.publish(event, clock.now()));
     const pattern = name === undefined ? undefined : new NamePattern(name);
-    const watch: Watch = { session, id, prefix, name, pattern, seq: 0 };
+    const start = pattern?.prefix.startsWith(prefix) ? pattern.prefix : prefix;
+    const watch: Watch = { session, id, prefix, start, name, pattern, seq: 0 };
     getOrCreate(this.#bySession, session, () => new Map()).set(id, watch);
-    addTo(this.#indexFor(watch), prefix, watch);
+    addTo(this.#indexFor(watch), watch.start, watch);
     return watch;
   }
 
@@ -232,7 +238,7 @@ export class Watches {
   }
 
   #fallBehind(watch: Watch, now: number): void {
-    removeFrom(this.#indexFor(watch), watch.prefix, watch);
+    removeFrom(this.#indexFor(watch), watch.start, watch);
     this.#behind.add(watch);
     this.#catchUpLater(watch.session, now);
   }
@@ -267,10 +273,10 @@ export class Watches {
       else this.#catchUpLater(session, now);
     }
     for (const watch of this.#behind) {
-      const { session, id, prefix } = watch;
+      const { session, id } = watch;
       if (!this.#hasCaughtUp(session, now)) continue;
       this.#behind.delete(watch);
-      addTo(this.#indexFor(watch), prefix, watch);
+      addTo(this.#indexFor(watch), watch.start, watch);
       emit({ type: "resync", session, watch: id, seq: ++watch.seq });
     }
   }

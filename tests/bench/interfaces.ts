@@ -105,6 +105,9 @@ export async function measureInterfaces(bed: Testbed, options: InterfacesOptions
   const daemon = await bed.daemon(options.build, ["--directory", bed.directory()]);
   const interfaces = await startInterfaces(bed, daemon, options);
   const holder = bed.application(options.applicationPath, "distrilock", daemon, options.build);
+  // Compilers need longer than a round's warm-up.
+  const warming = Object.values(systemsFor(interfaces, COLUMNS[1]!, 1, options.selection));
+  for (const system of warming) await system.call("run", { tasks: 1, names: "new" }, 2 * options.roundMs);
   const cells = new Map(interfaces.map(({ name }) => [name, COLUMNS.map(() => [] as string[])]));
   for (const [index, column] of COLUMNS.entries()) {
     for (const factor of [1, 10]) {

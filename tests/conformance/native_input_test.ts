@@ -249,6 +249,35 @@ testHostileInput(
   },
 );
 
+testHostileInput(
+  "[P-2] a WebSocket frame has several messages only if the client has asked for that",
+  async (daemon) => {
+    const pings = [2, 3, 4].map((id) => `{"id":${id},"op":"ping"}`);
+    const receiveText = async (socket: RawWebSocket) =>
+      new TextDecoder().decode((await socket.receive())?.payload);
+    using asking = await RawWebSocket.connect(daemon);
+    await asking.sendText(`${HELLO}\n`);
+    match(await receiveText(asking), /"ok":true.*\n$/);
+    await asking.sendText(pings.join("\n"));
+    deepEqual(parseResponses(await receiveText(asking)).map(({ id }) => id), [2, 3, 4]);
+
+    using plain = await RawWebSocket.connect(daemon);
+    for (const text of [HELLO, ...pings]) await plain.sendText(text);
+    for (const id of [1, 2, 3, 4]) match(await receiveText(plain), new RegExp(`^{"id":${id},.*}$`));
+  },
+);
+
+testHostileInput(
+  "[P-2] [P-3] the client splits a batch that is larger than a WebSocket frame may be",
+  async (daemon) => {
+    await using client = await connect(`ws://127.0.0.1:${daemon.httpPort}`);
+    const namesOf = (lock: number) =>
+      Array.from({ length: 200 }, (_, name) => `${lock}/${name}/`.padEnd(250, "x"));
+    const locks = await Promise.all(Array.from({ length: 24 }, (_, lock) => client.acquire(namesOf(lock))));
+    deepEqual(locks.map(({ held }) => held), Array(24).fill(true));
+  },
+);
+
 testHostileInput("an unsupported HTTP request gets a problem document", async (daemon) => {
   const origin = `http://127.0.0.1:${daemon.httpPort}`;
   for (

@@ -7,6 +7,7 @@ import { RETENTION_MS } from "../../../../server/session/idempotency_keys.ts";
 import { type Lease, type LeaseCommand, Leases, type Requester } from "../../../../server/session/leases.ts";
 import { eventually, within } from "../../../support/eventually.ts";
 import { refusedAs } from "../../../support/refusals.ts";
+import { countCalls } from "../../../support/count_calls.ts";
 import { PartialAccess } from "../../../support/daemon/partial_access.ts";
 import { SessionFixture } from "../../../support/daemon/session_fixture.ts";
 
@@ -355,4 +356,30 @@ Deno.test("[I-22] [H-7] a lease that a second caller has seen survives the disco
 
   await rejects(request.grant, refusedAs("CANCELLED"));
   equal(fixture.table.lockCount, 1);
+});
+
+Deno.test("a key's lease is found without visiting its other leases", async () => {
+  using fixture = new LeaseFixture();
+  const requester = { ...HOLDER, signal: new AbortController().signal };
+  const acquire = (name: string) =>
+    fixture.leases.acquire({ op: "acquire", names: [name], mode: "EX", ttl: 30_000 }, requester);
+  for (let index = 0; index < 100; index++) await acquire(`n${index}`);
+  const calls = await countCalls(Array.prototype, "includes", async () => {
+    const { lease, isNew } = await acquire("n99");
+    equal(isNew, false);
+    equal(fixture.leases.find(HOLDER, { name: "n99" }), lease);
+    await fixture.leases.release(lease);
+    equal((await acquire("n99")).isNew, true);
+  });
+  equal(calls < 30, true, `${calls} comparisons`);
+});
+
+Deno.test("subjects and keys that have the same concatenation do not share a lease", async () => {
+  using fixture = new LeaseFixture();
+  const as = (subject: string) => ({ ...OPEN_ACCESS, subject });
+  await fixture.acquire({ access: as("ab"), key: "c" });
+  throws(
+    () => fixture.leases.find({ access: as("a"), key: "bc" }, { name: "x" }),
+    /is not held with this key/,
+  );
 });
