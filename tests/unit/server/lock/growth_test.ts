@@ -114,3 +114,12 @@ Deno.test("a listing checks each name a few times, however many pages it has", (
   equal(listed, size);
   ok(checks < 5 * size, `${checks} checks`);
 });
+
+Deno.test("who reports the path locks on an ancestor, but not its ordinary locks", () => {
+  const fixture = new LockFixture();
+  fixture.open("s");
+  fixture.acquire("s", 1, "PR", { name: "repo" });
+  fixture.acquire("s", 2, "PR", { paths: ["repo"], names: namesOfPaths(["repo"]) });
+  const holders = pathHolders(fixture.table.resources, "repo/src", { limit: 10, epochMs: 0 });
+  deepEqual(holders.map(({ request }) => request), [2]);
+});
