@@ -9,7 +9,7 @@ import type { Workload } from "./application.ts";
 import type { Feature } from "./features.ts";
 import { measure, type System } from "./measure.ts";
 import { type Build, ROOT, type Server, type Testbed } from "./processes.ts";
-import { format, formatRatio, markdownTable, perSecond, quantile, type Row } from "./report.ts";
+import { format, formatRatio, markdownTable, perSecond, quantile, ratios } from "./report.ts";
 
 export const CONSUL = findProgram("consul");
 
@@ -119,7 +119,9 @@ export async function measureInterfaces(bed: Testbed, options: InterfacesOptions
       for (const row of rows) {
         const { peerOf } = interfaces.find(({ name }) => name === row.system)!;
         const ours = rows.find(({ system }) => system === peerOf);
-        cells.get(row.system)![index]!.push(ours ? ratioText(ours, row) : format(perSecond(row)));
+        cells.get(row.system)![index]!.push(
+          ours ? formatRatio(quantile(ratios(ours, row), 0.5)) : format(perSecond(row)),
+        );
       }
     }
   }
@@ -147,8 +149,4 @@ function systemsFor(
     systems[name] = { server: system.server, call: (command, _, ms) => system.call(command, workload, ms) };
   }
   return systems;
-}
-
-function ratioText(ours: Row, peer: Row): string {
-  return formatRatio(quantile(ours.rates.map((rate, round) => rate / peer.rates[round]!), 0.5));
 }

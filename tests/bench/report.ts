@@ -63,31 +63,42 @@ export function markdownTable(head: readonly string[], rows: readonly (readonly 
 }
 
 /**
- * Formats rows, of which the first of each workload is ours. Ratios compare a system's rounds with the
- * neighbouring rounds of the workload's fastest other system.
+ * Formats rows, of which the first of each workload is ours, as one line per workload. Ratios compare our
+ * rounds with the neighbouring rounds of a peer. The costs are ours, and then those of the fastest peer.
  */
 export function comparisonTable(rows: readonly Row[]): string {
   const hasCommits = rows.some(({ commits }) => !Number.isNaN(commits));
-  const cells = [...Map.groupBy(rows, ({ workload }) => workload).values()].flatMap((group) => {
-    const [peer] = group.slice(1).sort((one, other) => perSecond(other) - perSecond(one));
-    return group.map((row, index) => [
-      index === 0 ? row.workload : "",
-      row.system,
-      format(perSecond(row)),
-      row === peer
-        ? "1"
-        : withSpread(row.rates.map((rate, round) => rate / peer!.rates[round]!), formatRatio),
-      ...hasCommits ? [Number.isNaN(row.commits) ? "" : row.commits.toFixed(2)] : [],
-      ...[row.worstMs, row.clientMicros, row.serverMicros].map(format),
-    ]);
+  const peerNames = [...new Set(rows.map(({ system }) => system))].slice(1);
+  const cells = [...Map.groupBy(rows, ({ workload }) => workload).values()].map((group) => {
+    const [ours, ...peers] = group as [Row, ...Row[]];
+    const [fastest] = peers.toSorted((one, other) => perSecond(other) - perSecond(one));
+    const both = (text: (row: Row) => string) => `${text(ours)} / ${text(fastest!)}`;
+    const ratioTo = (name: string) => {
+      const peer = peers.find(({ system }) => system === name);
+      return peer ? withSpread(ratios(ours, peer), formatRatio) : "";
+    };
+    return [
+      ours.workload,
+      format(perSecond(ours)),
+      ...peerNames.map(ratioTo),
+      ...hasCommits ? [ours.commits.toFixed(2)] : [],
+      both(({ worstMs }) => format(worstMs)),
+      both(({ clientMicros, serverMicros }) => `${format(clientMicros)}+${format(serverMicros)}`),
+    ];
   });
-  const costs = [...hasCommits ? ["Commits"] : [], "Worst wait, ms", "Client CPU, µs", "Server CPU, µs"];
-  return markdownTable(["Workload", "System", "Locks/s", "Ratio to the fastest peer", ...costs], cells);
+  const costs = [...hasCommits ? ["Commits"] : [], "Worst wait, ms", "CPU, µs"];
+  return markdownTable(["Workload", "Locks/s", ...peerNames.map((name) => `÷ ${name}`), ...costs], cells);
 }
 
-/** Replaces one section's table on the benchmark page, and records where it was measured. */
-export function saveSection(name: string, table: string): Promise<void> {
-  return replaceSection(PAGE, `bench ${name}`, `${table}\n\n${describeRun()}`);
+/** Returns the ratio of two systems' rates in each round. */
+export function ratios(ours: Row, peer: Row): number[] {
+  return ours.rates.map((rate, round) => rate / peer.rates[round]!);
+}
+
+/** Replaces one section's table on the benchmark page, and the sentence that describes the latest run. */
+export async function saveSection(name: string, table: string): Promise<void> {
+  await replaceSection(PAGE, `bench ${name}`, table);
+  await replaceSection(PAGE, "bench run", describeRun());
 }
 
 /** Returns a sentence with the commit, the date and the machine. */
