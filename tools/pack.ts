@@ -25,6 +25,12 @@ export const LINKS = {
   bugs: `${repository}/issues`,
 };
 
+/**
+ * Makes esbuild turn `import()` into `require()`. Otherwise a CommonJS bundle would start Node's slow ES module
+ * loader, which Jest does not provide at all.
+ */
+export const IMPORT_AS_REQUIRE = { "dynamic-import": false } as const;
+
 /** Manifest fields added to those from `client/deno.json`. */
 const FIELDS = {
   ...LINKS,
@@ -69,7 +75,7 @@ const FIELDS = {
   },
   module: "./mod.js",
   // The name `distrilock` belongs to the server package, which can be installed beside this one.
-  bin: { "distrilock-client": "cli/distrilock.js" },
+  bin: { "distrilock-client": "commonjs/cli/distrilock.js" },
   // Browser replacements for Node-only modules.
   browser: {
     "./typescript/transport/sockets.js": "./typescript/transport/no_sockets.js",
@@ -152,25 +158,27 @@ function addLibReferences(declarations: string): string {
   return `/// <reference lib="es2020" />\n/// <reference lib="esnext.disposable" />\n${declarations}`;
 }
 
-/** Adds the CommonJS bundle in a folder whose package.json marks the declarations as CommonJS too. */
+/** Adds the CommonJS bundles in a folder whose package.json marks the declarations as CommonJS too. */
 async function addCommonJs(built: string): Promise<void> {
   const target = `${built}/commonjs`;
-  buildSync({
-    // Keeps the random temporary path out of the bundle's comments.
-    absWorkingDir: built,
-    entryPoints: [`${built}/mod.js`],
-    outfile: `${target}/mod.js`,
-    bundle: true,
-    format: "cjs",
-    platform: "node",
-    target: "node20",
-    // Reuse the ES module build's worker script.
-    define: { "import.meta.url": "moduleUrl" },
-    banner: {
-      js:
-        `const moduleUrl = require("node:url").pathToFileURL(__dirname + "/../typescript/worker/thread.js");`,
-    },
-  });
+  // The CLI starts much faster from one CommonJS file than from its ES modules.
+  for (const [entry, root] of [["mod.js", ".."], ["cli/distrilock.js", "../.."]]) {
+    const thread = `__dirname + "/${root}/typescript/worker/thread.js"`;
+    buildSync({
+      // Keeps the random temporary path out of the bundle's comments.
+      absWorkingDir: built,
+      entryPoints: [`${built}/${entry}`],
+      outfile: `${target}/${entry}`,
+      bundle: true,
+      format: "cjs",
+      platform: "node",
+      target: "node20",
+      supported: IMPORT_AS_REQUIRE,
+      // Reuse the ES module build's worker script.
+      define: { "import.meta.url": "moduleUrl" },
+      banner: { js: `const moduleUrl = require("node:url").pathToFileURL(${thread});` },
+    });
+  }
   await Deno.writeTextFile(`${target}/package.json`, `{ "type": "commonjs" }\n`);
   const worker = `import("../typescript/worker/distrilock_worker.js");\n`;
   await Deno.writeTextFile(`${target}/distrilock_worker.js`, worker);

@@ -14,7 +14,7 @@ import { dirname, join } from "node:path";
 import { fileURLToPath } from "node:url";
 import { type BuildOptions, buildSync } from "esbuild";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
-import { LINKS, run } from "./pack.ts";
+import { IMPORT_AS_REQUIRE, LINKS, run } from "./pack.ts";
 
 const ROOT = fileURLToPath(new URL("../", import.meta.url));
 
@@ -105,6 +105,15 @@ export async function packServer(directory: string): Promise<string> {
 function bundle(scratch: string): string[] {
   // Splitting preserves lazy imports, so each command loads only the code that it needs.
   const modules = { format: "esm", splitting: true, entryNames: "[name]" } as const;
+  // Node starts a CommonJS file faster than a module, which matters for the CLI and for agents' hooks.
+  const commonJs = {
+    format: "cjs",
+    outdir: "package/node",
+    outExtension: { ".js": ".cjs" },
+    target: "node20",
+    define: { "import.meta.url": "moduleUrl" },
+    banner: { js: `const moduleUrl = require("node:url").pathToFileURL(__filename).href;` },
+  } as const;
   const builds: BuildOptions[] = [
     {
       ...modules,
@@ -116,20 +125,12 @@ function bundle(scratch: string): string[] {
     },
     {
       ...modules,
-      entryPoints: ["tools/npm/launcher.ts", RENEWAL_WORKER, SHELL_CHECK],
+      entryPoints: [RENEWAL_WORKER, SHELL_CHECK],
       outdir: "package/node",
       target: "node20",
     },
-    {
-      format: "cjs",
-      // Node starts a CommonJS file faster than a module, which matters for the hooks of coding agents.
-      entryPoints: ["tools/npm/mod.ts", "tools/npm/distrilock.ts"],
-      outdir: "package/node",
-      outExtension: { ".js": ".cjs" },
-      target: "node20",
-      define: { "import.meta.url": "moduleUrl" },
-      banner: { js: `const moduleUrl = require("node:url").pathToFileURL(__filename).href;` },
-    },
+    { ...commonJs, entryPoints: ["tools/npm/mod.ts", "tools/npm/distrilock.ts"], external: ["./launcher.cjs"] },
+    { ...commonJs, entryPoints: ["tools/npm/launcher.ts"], supported: IMPORT_AS_REQUIRE },
   ];
   const common = { absWorkingDir: scratch, bundle: true, platform: "node", metafile: true } as const;
   return builds.flatMap((options) => Object.keys(buildSync({ ...options, ...common }).metafile.inputs));

@@ -53,7 +53,7 @@ import {
   withClientOf,
   withCloseTimeout,
 } from "./session.ts";
-import { exitCodeOfSignal, prepareSpawn } from "./spawn.ts";
+import { exitCodeOfSignal, prepareSpawn, prepareSpawnEarly } from "./spawn.ts";
 import { startWatchdog, Supervisor } from "./supervisor.ts";
 
 /** Default connect timeout of `once`. It is long because nobody is there to retry a scheduled job. */
@@ -68,6 +68,7 @@ export async function lock(args: ParsedArgs): Promise<number> {
   const plan = readLockPlan(args);
   const command = withExactBytes(plan.command, readRawInvocation());
   const servers = readServers(args);
+  prepareSpawnEarly();
   return await withSignals(
     plan,
     (signals) =>
@@ -101,7 +102,7 @@ export async function lock(args: ParsedArgs): Promise<number> {
           ? await acquire({ ...plan, wait: 0, priority: PRIORITY_MAX }).catch(ignoreBusy)
           : await acquire(plan);
         if (!lock) return await runShared();
-        const run = { client, lock, plan, command, servers, signals, isLast: true };
+        const run = { client, lock, plan, command, servers, signals, endsSession: true };
         return await runHolding(run) ?? EXIT_CODES.unreachable;
       }),
   );
@@ -251,8 +252,8 @@ export interface HeldRun {
   readonly command: LockPlan["command"];
   readonly servers: Servers;
   readonly signals: CommandSignals;
-  /** Whether the CLI exits after a release that the server may answer before its commit. */
-  readonly isLast?: boolean;
+  /** Whether to end the session after the release, which the server may answer before its commit. */
+  readonly endsSession?: boolean;
   readonly recorder?: RunRecorder;
 }
 
@@ -684,7 +685,7 @@ async function release(run: HeldRun, end: CommandEnd): Promise<boolean> {
     isRecorded = true;
     startTimeout();
     await lock.release();
-    if (run.isLast) await endSession(run);
+    if (run.endsSession) await endSession(run);
   })();
   // After a timeout or a signal, the CLI exits without awaiting this promise.
   released.catch(() => {});

@@ -37,7 +37,7 @@ import { checkNesting } from "./nesting.ts";
 import { durationText } from "../protocol/duration.ts";
 import { age, printMessage } from "./output.ts";
 import { readServers, withClientOf, withCloseTimeout } from "./session.ts";
-import { exitCodeOfSignal } from "./spawn.ts";
+import { exitCodeOfSignal, prepareSpawnEarly } from "./spawn.ts";
 import { StderrCapture } from "./stderr_capture.ts";
 
 /** Runs the job if it is due, and resolves to the exit code. */
@@ -47,6 +47,7 @@ export async function once(args: ParsedArgs): Promise<number> {
   const params = readJobParams(args);
   const command = withExactBytes(plan.command, readRawInvocation());
   const servers = readServers(args);
+  prepareSpawnEarly();
   return await withSignals(plan, (signals) => {
     const signal = signals.waiting;
     return withClientOf(servers, { ...connectOptions(plan, signals), jobsOnly: true }, async (client) => {

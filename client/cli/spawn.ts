@@ -58,6 +58,10 @@ type WorkerReport =
   | { readonly error: NodeJS.ErrnoException }
   | { readonly code: number | null; readonly signal: NodeJS.Signals | null };
 
+type WorkerStart = { readonly worker: Worker } | { readonly error: Error };
+
+/** The start of the next worker, until {@link prepareSpawn} has taken its result. */
+let startingWorker: Promise<WorkerStart> | undefined;
 /** The idle worker. It starts one command. */
 let preparedWorker: Worker | undefined;
 
@@ -66,22 +70,43 @@ export function exitCodeOfSignal(signal: NodeJS.Signals): number {
   return 128 + constants.signals[signal];
 }
 
+/**
+ * Begins the work of {@link prepareSpawn} in the background. A thread takes longer to start than a free lock
+ * takes to acquire, so call this before connecting.
+ */
+export function prepareSpawnEarly(): void {
+  const isNode = process.versions.deno === undefined && process.versions.bun === undefined;
+  if (isNode && process.platform === "linux" && !preparedWorker) startingWorker ??= startWorker();
+}
+
 /** Starts the worker for the next {@link spawnCommand}, if this runtime needs one and allows it. */
 export async function prepareSpawn(): Promise<void> {
-  const isNode = process.versions.deno === undefined && process.versions.bun === undefined;
-  if (!isNode || process.platform !== "linux" || preparedWorker) return;
+  prepareSpawnEarly();
+  const start = await startingWorker;
+  startingWorker = undefined;
+  if (start === undefined) return;
+  if ("worker" in start) preparedWorker = start.worker;
+  else printMessage(`Cannot start a thread, so a real-time signal would go unnoticed: ${start.error.message}`);
+}
+
+async function startWorker(): Promise<WorkerStart> {
   const threads = await import("node:worker_threads");
   try {
-    // Without the options and the environment, the worker skips the application's `--require` scripts.
-    const worker = new threads.Worker(WORKER_SOURCE, { eval: true, execArgv: [], env: {} });
+    const worker = new threads.Worker(WORKER_SOURCE, {
+      eval: true,
+      // Without the options and the environment, the worker skips the application's `--require` scripts.
+      execArgv: [],
+      env: {},
+      // Otherwise Node opens the CLI's standard streams, which makes their pipes non-blocking for all writers.
+      stdout: true,
+      stderr: true,
+    });
     await once(worker, "message");
     worker.unref();
-    preparedWorker = worker;
+    return { worker };
   } catch (error) {
     // A limit on threads, or Node's permission model, should not keep the command from running.
-    printMessage(
-      `Cannot start a thread, so a real-time signal would go unnoticed: ${(error as Error).message}`,
-    );
+    return { error: error as Error };
   }
 }
 

@@ -5,6 +5,9 @@
  *
  * @module
  */
+// This file runs only as a CommonJS bundle.
+declare const require: (path: string) => unknown;
+
 // Without a listener, SIGUSR1 makes Node open a debugger that any local user can connect to.
 if (globalThis.process.platform !== "win32") globalThis.process.on("SIGUSR1", () => {});
 
@@ -14,6 +17,6 @@ if (isHook && (tool === "claude" || tool === "codex" || tool === "gemini")) {
   const launcher = async () => (await import("./runtime.ts")).denoCommand("main");
   import("../../agents/hook.ts").then(({ runHook }) => runHook(tool, launcher));
 } else {
-  // The computed specifier keeps the launcher out of this file's bundle.
-  import(new URL("./launcher.ts", import.meta.url).href);
+  // The launcher has a bundle of its own, so that a hook does not have to parse the CLI.
+  require("./launcher.cjs");
 }

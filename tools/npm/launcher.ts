@@ -1,5 +1,5 @@
 /**
- * Runs client commands in this Node process, and all other commands in a Deno child process.
+ * Runs client commands and `--version` in this Node process, and all other commands in a Deno child process.
  *
  * @module
  */
@@ -14,7 +14,10 @@ const PARENT_POLL_MS = 250;
 
 const args = process.argv.slice(2);
 const [command = "serve"] = args;
-const runInNode = () => import("../../client/cli/distrilock.ts");
+
+async function runInNode(): Promise<void> {
+  await import("../../client/cli/distrilock.ts");
+}
 
 async function runInDeno(): Promise<void> {
   const isServe = command === "serve" || command.startsWith("-");
@@ -45,12 +48,18 @@ function stopWithNpm(child: ChildProcess): void {
   }, PARENT_POLL_MS);
 }
 
-try {
-  await (COMMANDS.some(({ name }) => name === command) ? runInNode() : runInDeno());
-} catch (error) {
-  if (!(error instanceof RuntimeUnavailableError)) throw error;
-  // Without Deno, the client commands still work and need their help.
-  if (["help", "completion", ...Object.values(PROGRAM_OPTIONS).flat()].includes(command)) await runInNode();
-  console.error(`distrilock: ${error.message}`);
-  process.exitCode = EXIT_CODES.unreachable;
+async function launch(): Promise<void> {
+  const isVersion = ["version", ...PROGRAM_OPTIONS.version].includes(command);
+  if (isVersion || COMMANDS.some(({ name }) => name === command)) return await runInNode();
+  try {
+    await runInDeno();
+  } catch (error) {
+    if (!(error instanceof RuntimeUnavailableError)) throw error;
+    // Without Deno, the client commands still work and need their help.
+    if (["help", "completion", ...PROGRAM_OPTIONS.help].includes(command)) return await runInNode();
+    console.error(`distrilock: ${error.message}`);
+    process.exitCode = EXIT_CODES.unreachable;
+  }
 }
+
+void launch();

@@ -7,7 +7,6 @@
 import { Buffer } from "node:buffer";
 import { connect, isIP, type Socket, type TcpNetConnectOpts } from "node:net";
 import type { Duplex } from "node:stream";
-import { connect as connectTls } from "node:tls";
 import { LineFrames } from "../../protocol/frames.ts";
 import { DenoTlsStream } from "./deno_tls.ts";
 import { connectToHost, isResolvedHere, lookupHost } from "./resolver.ts";
@@ -86,7 +85,11 @@ export function socketOpener(
   const name = isIP(host) === 0 ? { servername: host } : {};
   // Without `rejectUnauthorized`, NODE_TLS_REJECT_UNAUTHORIZED=0 would switch the check off.
   const tlsOptions = { ...address, ...name, ...(ca === undefined ? {} : { ca }), rejectUnauthorized: true };
-  return (events) => open(applyUnref(connectTls(tlsOptions)), "secureConnect", events, signal);
+  return async (events) => {
+    // Loading TLS takes longer than connecting without it.
+    const tls = await import("node:tls");
+    return await open(applyUnref(tls.connect(tlsOptions)), "secureConnect", events, signal);
+  };
 }
 
 /** On Node, reads into a reused buffer, which saves an allocation and the stream layer on every read. */

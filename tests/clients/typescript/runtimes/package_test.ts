@@ -13,7 +13,7 @@ const CLIENT = new URL("../../../../client/", import.meta.url);
 const CONSUMER = new URL("./consumer.ts", import.meta.url);
 
 /** Modules with side effects on import. */
-const PROGRAMS = /^(?:cli\/distrilock|.*\/distrilock_worker)\.js$/;
+const PROGRAMS = /^(?:(?:commonjs\/)?cli\/distrilock|.*\/distrilock_worker)\.js$/;
 
 const NODE = { lib: ["es2022"], types: ["node"] } as const;
 const BROWSER = { lib: ["es2022", "dom"], types: [] } as const;
@@ -88,7 +88,7 @@ Deno.test("package.json has the fields that npm and bundlers need", async () => 
     "./typescript/worker/browser/distrilock_worker.js",
   ]);
   equal(manifest.engines.node, ">=20");
-  deepEqual(manifest.bin, { "distrilock-client": "cli/distrilock.js" });
+  deepEqual(manifest.bin, { "distrilock-client": "commonjs/cli/distrilock.js" });
   ok(manifest.description.length > 20 && manifest.keywords.includes("lock"));
   deepEqual(Object.keys(manifest).filter((field) => /dependencies|scripts/i.test(field)), []);
   deepEqual(Object.keys(manifest.exports).toSorted(), [".", "./package.json", "./testing", "./worker"]);
