@@ -31,6 +31,9 @@ export const LINKS = {
  */
 export const IMPORT_AS_REQUIRE = { "dynamic-import": false } as const;
 
+/** Node parses the whole CLI on every start. Names are kept, so that stack traces stay readable. */
+export const COMPACT = { minifyWhitespace: true, lineLimit: 120 } as const;
+
 /** Manifest fields added to those from `client/deno.json`. */
 const FIELDS = {
   ...LINKS,
@@ -162,9 +165,15 @@ function addLibReferences(declarations: string): string {
 async function addCommonJs(built: string): Promise<void> {
   const target = `${built}/commonjs`;
   // The CLI starts much faster from one CommonJS file than from its ES modules.
-  for (const [entry, root] of [["mod.js", ".."], ["cli/distrilock.js", "../.."]]) {
+  const bundles = [{ entry: "mod.js", root: ".." }, {
+    entry: "cli/distrilock.js",
+    root: "../..",
+    ...COMPACT,
+  }];
+  for (const { entry, root, ...options } of bundles) {
     const thread = `__dirname + "/${root}/typescript/worker/thread.js"`;
     buildSync({
+      ...options,
       // Keeps the random temporary path out of the bundle's comments.
       absWorkingDir: built,
       entryPoints: [`${built}/${entry}`],

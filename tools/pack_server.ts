@@ -14,7 +14,7 @@ import { dirname, join } from "node:path";
 import { fileURLToPath } from "node:url";
 import { type BuildOptions, buildSync } from "esbuild";
 import { SOFTWARE_VERSION } from "../client/protocol/version.ts";
-import { IMPORT_AS_REQUIRE, LINKS, run } from "./pack.ts";
+import { COMPACT, IMPORT_AS_REQUIRE, LINKS, run } from "./pack.ts";
 
 const ROOT = fileURLToPath(new URL("../", import.meta.url));
 
@@ -129,8 +129,12 @@ function bundle(scratch: string): string[] {
       outdir: "package/node",
       target: "node20",
     },
-    { ...commonJs, entryPoints: ["tools/npm/mod.ts", "tools/npm/distrilock.ts"], external: ["./launcher.cjs"] },
-    { ...commonJs, entryPoints: ["tools/npm/launcher.ts"], supported: IMPORT_AS_REQUIRE },
+    {
+      ...commonJs,
+      entryPoints: ["tools/npm/mod.ts", "tools/npm/distrilock.ts"],
+      external: ["./launcher.cjs"],
+    },
+    { ...commonJs, ...COMPACT, entryPoints: ["tools/npm/launcher.ts"], supported: IMPORT_AS_REQUIRE },
   ];
   const common = { absWorkingDir: scratch, bundle: true, platform: "node", metafile: true } as const;
   return builds.flatMap((options) => Object.keys(buildSync({ ...options, ...common }).metafile.inputs));

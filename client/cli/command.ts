@@ -274,10 +274,10 @@ function checkOperands(spec: ArgsSpec, { operands, tail }: ParsedArgs): void {
   const { name, operands: usage } = spec;
   const kinds = operandKinds(spec);
   const missing = kinds[operands.length];
-  if (missing !== undefined && !/^[[…]/.test(missing)) {
+  if (missing !== undefined && !/^[[\u2026]/.test(missing)) {
     throw new UsageError(`Missing argument ${missing} for "${name}".`);
   }
-  const repeatedKind = kinds.slice(-1).find((last) => /…]?$/.test(last));
+  const repeatedKind = kinds.slice(-1).find((last) => /\u2026]?$/.test(last));
   const surplusFault = `${name} takes ${kinds.length === 0 ? "options only" : usage}`;
   for (const [index, operand] of operands.entries()) {
     const kind = kinds[index] ?? repeatedKind;

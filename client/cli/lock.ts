@@ -675,6 +675,7 @@ async function release(run: HeldRun, end: CommandEnd): Promise<boolean> {
   const { lock, signals, recorder } = run;
   const names = quoteNames(lock.names);
   let isRecorded = recorder === undefined;
+  let isReleased = false;
   const timeout = new AbortController();
   const startTimeout = () => onAbort(AbortSignal.timeout(RELEASE_MS), () => timeout.abort());
   // Whoever has interrupted the command is waiting for this process to exit.
@@ -685,6 +686,7 @@ async function release(run: HeldRun, end: CommandEnd): Promise<boolean> {
     isRecorded = true;
     startTimeout();
     await lock.release();
+    isReleased = true;
     if (run.endsSession) await endSession(run);
   })();
   // After a timeout or a signal, the CLI exits without awaiting this promise.
@@ -694,7 +696,7 @@ async function release(run: HeldRun, end: CommandEnd): Promise<boolean> {
     const isQuick = await isSettledFirst(released, AbortSignal.timeout(RESPONSE_MS));
     if (isQuick || await isSettledFirst(released, signals.waiting, timeout.signal)) {
       await released;
-    } else {
+    } else if (!isReleased) {
       printMessage(
         `Cannot release ${names}: no server is responding. The lock will expire after the grace period.`,
       );

@@ -13,11 +13,19 @@
  * @module
  */
 import { type ChildProcess, spawn, type SpawnOptions } from "node:child_process";
-import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { constants } from "node:os";
 import type { Worker } from "node:worker_threads";
 import { printMessage, process } from "./output.ts";
+import {
+  MAY_REAP,
+  needsWorker,
+  NO_PID,
+  STARTING,
+  startWorker,
+  type WorkerReport,
+  type WorkerStart,
+} from "./spawn_worker.ts";
 
 /** How a command has ended: with the exit code that a shell would report, or before it has started. */
 export type Ending = { readonly exitCode: number } | { readonly error: NodeJS.ErrnoException };
@@ -28,37 +36,8 @@ export interface Spawned {
   readonly ended: Promise<Ending>;
 }
 
-/** The shared word is first `STARTING`, then the pid or `NO_PID`, and then `MAY_REAP`. */
-const STARTING = 0;
-const NO_PID = -1;
-const MAY_REAP = -2;
 /** Guards against a missed SIGCHLD, which would keep the lock for ever. */
 const POLL_MS = 1_000;
-
-const WORKER_SOURCE = `
-const { parentPort } = require("node:worker_threads");
-const { spawn } = require("node:child_process");
-const fail = ({ code, message, syscall }) => parentPort.postMessage({ error: { code, message, syscall } });
-parentPort.on("message", ({ program, args, options, state }) => {
-  let pid;
-  try {
-    const child = spawn(program, args, options);
-    child.once("error", fail).once("exit", (code, signal) => parentPort.postMessage({ code, signal }));
-    pid = child.pid;
-  } catch (error) {
-    fail(error);
-  }
-  Atomics.store(state, 0, pid ?? ${NO_PID});
-  Atomics.notify(state, 0);
-  if (pid !== undefined) Atomics.wait(state, 0, pid);
-});
-parentPort.postMessage("ready");`;
-
-type WorkerReport =
-  | { readonly error: NodeJS.ErrnoException }
-  | { readonly code: number | null; readonly signal: NodeJS.Signals | null };
-
-type WorkerStart = { readonly worker: Worker } | { readonly error: Error };
 
 /** The start of the next worker, until {@link prepareSpawn} has taken its result. */
 let startingWorker: Promise<WorkerStart> | undefined;
@@ -75,8 +54,12 @@ export function exitCodeOfSignal(signal: NodeJS.Signals): number {
  * takes to acquire, so call this before connecting.
  */
 export function prepareSpawnEarly(): void {
-  const isNode = process.versions.deno === undefined && process.versions.bun === undefined;
-  if (isNode && process.platform === "linux" && !preparedWorker) startingWorker ??= startWorker();
+  if (needsWorker() && !preparedWorker) startingWorker ??= import("node:worker_threads").then(startWorker);
+}
+
+/** Makes {@link prepareSpawn} use a worker that was started before this module was loaded. */
+export function adoptWorker(start: Promise<WorkerStart>): void {
+  startingWorker = start;
 }
 
 /** Starts the worker for the next {@link spawnCommand}, if this runtime needs one and allows it. */
@@ -86,28 +69,9 @@ export async function prepareSpawn(): Promise<void> {
   startingWorker = undefined;
   if (start === undefined) return;
   if ("worker" in start) preparedWorker = start.worker;
-  else printMessage(`Cannot start a thread, so a real-time signal would go unnoticed: ${start.error.message}`);
-}
-
-async function startWorker(): Promise<WorkerStart> {
-  const threads = await import("node:worker_threads");
-  try {
-    const worker = new threads.Worker(WORKER_SOURCE, {
-      eval: true,
-      // Without the options and the environment, the worker skips the application's `--require` scripts.
-      execArgv: [],
-      env: {},
-      // Otherwise Node opens the CLI's standard streams, which makes their pipes non-blocking for all writers.
-      stdout: true,
-      stderr: true,
-    });
-    await once(worker, "message");
-    worker.unref();
-    return { worker };
-  } catch (error) {
-    // A limit on threads, or Node's permission model, should not keep the command from running.
-    return { error: error as Error };
-  }
+  else {printMessage(
+      `Cannot start a thread, so a real-time signal would go unnoticed: ${start.error.message}`,
+    );}
 }
 
 /** Like `spawn`. Node emits some errors of the start and throws others, and this function does the same. */

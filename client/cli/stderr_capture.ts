@@ -9,7 +9,6 @@
  */
 import { Buffer } from "node:buffer";
 import { type ChildProcess, spawn } from "node:child_process";
-import { randomUUID } from "node:crypto";
 import { resolve as resolvePath } from "node:path";
 import { isatty } from "node:tty";
 import { isSettledFirst } from "../typescript/connection.ts";
@@ -64,6 +63,8 @@ export class StderrCapture {
    */
   static async start(): Promise<StderrCapture | undefined> {
     if (IS_WINDOWS || isatty(2)) return undefined;
+    // Only `once` should pay for loading this module.
+    const { randomUUID } = await import("node:crypto");
     // A container with a read-only root file system still has /dev/shm.
     const folders = [resolvePath(process.env.TMPDIR || "/tmp"), "/dev/shm"];
     const paths = folders.map((folder) => `${folder}/distrilock-${randomUUID()}`);

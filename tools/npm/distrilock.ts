@@ -5,8 +5,11 @@
  *
  * @module
  */
+import { needsWorker, startWorker } from "../../client/cli/spawn_worker.ts";
+
 // This file runs only as a CommonJS bundle.
-declare const require: (path: string) => unknown;
+declare function require(path: "node:worker_threads"): typeof import("node:worker_threads");
+declare function require(path: "./launcher.cjs"): typeof import("./launcher.ts");
 
 // Without a listener, SIGUSR1 makes Node open a debugger that any local user can connect to.
 if (globalThis.process.platform !== "win32") globalThis.process.on("SIGUSR1", () => {});
@@ -17,6 +20,9 @@ if (isHook && (tool === "claude" || tool === "codex" || tool === "gemini")) {
   const launcher = async () => (await import("./runtime.ts")).denoCommand("main");
   import("../../agents/hook.ts").then(({ runHook }) => runHook(tool, launcher));
 } else {
+  // The thread starts on another core while this one loads the CLI and connects.
+  const startsProgram = command === "lock" || command === "once";
+  const worker = startsProgram && needsWorker() ? startWorker(require("node:worker_threads")) : undefined;
   // The launcher has a bundle of its own, so that a hook does not have to parse the CLI.
-  require("./launcher.cjs");
+  void require("./launcher.cjs").launch(worker);
 }

@@ -5,19 +5,18 @@
  */
 import type { ChildProcess } from "node:child_process";
 import { constants } from "node:os";
-import process from "node:process";
 import { EXIT_CODES, PROGRAM_OPTIONS } from "../../client/cli/command.ts";
 import { COMMANDS } from "../../client/cli/commands.ts";
+import { process } from "../../client/cli/output.ts";
+import { runAndExit } from "../../client/cli/program.ts";
+import { adoptWorker } from "../../client/cli/spawn.ts";
+import type { WorkerStart } from "../../client/cli/spawn_worker.ts";
 import { RuntimeUnavailableError, spawnDeno } from "./runtime.ts";
 
 const PARENT_POLL_MS = 250;
 
 const args = process.argv.slice(2);
 const [command = "serve"] = args;
-
-async function runInNode(): Promise<void> {
-  await import("../../client/cli/distrilock.ts");
-}
 
 async function runInDeno(): Promise<void> {
   const isServe = command === "serve" || command.startsWith("-");
@@ -48,18 +47,18 @@ function stopWithNpm(child: ChildProcess): void {
   }, PARENT_POLL_MS);
 }
 
-async function launch(): Promise<void> {
+/** Runs the command in this process's arguments. `worker` is for a command that starts a program. */
+export async function launch(worker?: Promise<WorkerStart>): Promise<void> {
+  if (worker) adoptWorker(worker);
   const isVersion = ["version", ...PROGRAM_OPTIONS.version].includes(command);
-  if (isVersion || COMMANDS.some(({ name }) => name === command)) return await runInNode();
+  if (isVersion || COMMANDS.some(({ name }) => name === command)) return await runAndExit();
   try {
     await runInDeno();
   } catch (error) {
     if (!(error instanceof RuntimeUnavailableError)) throw error;
     // Without Deno, the client commands still work and need their help.
-    if (["help", "completion", ...PROGRAM_OPTIONS.help].includes(command)) return await runInNode();
+    if (["help", "completion", ...PROGRAM_OPTIONS.help].includes(command)) return await runAndExit();
     console.error(`distrilock: ${error.message}`);
     process.exitCode = EXIT_CODES.unreachable;
   }
 }
-
-void launch();
