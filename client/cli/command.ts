@@ -274,6 +274,7 @@ function checkOperands(spec: ArgsSpec, { operands, tail }: ParsedArgs): void {
   const { name, operands: usage } = spec;
   const kinds = operandKinds(spec);
   const missing = kinds[operands.length];
+  // The ellipsis is escaped because Node reads a bundle faster if it is all ASCII.
   if (missing !== undefined && !/^[[\u2026]/.test(missing)) {
     throw new UsageError(`Missing argument ${missing} for "${name}".`);
   }

@@ -123,6 +123,7 @@ export async function lead(args: ParsedArgs): Promise<number> {
   const { names: [name = ""], labels, priority } = plan;
   const ending = new AbortController();
   let exitCode: number = EXIT_CODES.ok;
+  prepareSpawnEarly();
   return await withSignals(plan, async (signals) => {
     await withClientOf(servers, connectOptions(plan, signals), async (client) => {
       await checkNesting(client, plan);

@@ -5,7 +5,9 @@
  *
  * @module
  */
+import { writeSync } from "node:fs";
 import { needsWorker, startWorker } from "../../client/cli/spawn_worker.ts";
+import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 
 // This file runs only as a CommonJS bundle.
 declare function require(path: "node:worker_threads"): typeof import("node:worker_threads");
@@ -19,10 +21,21 @@ const isHook = command === "agents" && action === "hook" && extra === undefined;
 if (isHook && (tool === "claude" || tool === "codex" || tool === "gemini")) {
   const launcher = async () => (await import("./runtime.ts")).denoCommand("main");
   import("../../agents/hook.ts").then(({ runHook }) => runHook(tool, launcher));
+} else if (command === "--version") {
+  printVersion();
 } else {
   // The thread starts on another core while this one loads the CLI and connects.
-  const startsProgram = command === "lock" || command === "once";
+  const startsProgram = command === "lock" || command === "once" || command === "lead";
   const worker = startsProgram && needsWorker() ? startWorker(require("node:worker_threads")) : undefined;
   // The launcher has a bundle of its own, so that a hook does not have to parse the CLI.
   void require("./launcher.cjs").launch(worker);
+}
+
+function printVersion(): void {
+  try {
+    writeSync(1, `distrilock ${SOFTWARE_VERSION}\n`);
+  } catch {
+    // The CLI knows how to handle a full pipe, a closed pipe and a full disk.
+    void require("./launcher.cjs").launch();
+  }
 }

@@ -1,5 +1,5 @@
 // What the CLI does with its default timeouts when the server is unreachable.
-import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { deepEqual, doesNotMatch, equal, match, ok } from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "../../../client/mod.ts";
 import { type Command, startCommand } from "../../support/daemon/command.ts";
@@ -7,6 +7,7 @@ import { startDaemonProcess } from "../../support/daemon/daemon.ts";
 import { eventually, within } from "../../support/eventually.ts";
 import { HeartbeatTree } from "../../support/faults/heartbeat_tree.ts";
 import { NetNamespaces, NO_NAMESPACES } from "../../support/faults/net_namespaces.ts";
+import { Relay } from "../../support/faults/relay.ts";
 
 const GRACE_MS = 30_000;
 const OUTAGE_MS = 20_000;
@@ -48,6 +49,18 @@ Deno.test("lock exits with its command's code within seconds if the server is go
   await command.feed("");
   equal((await within("lock exits", command.status, EXIT_MS)).code, 3);
   match(command.errors, /Cannot release "a"/);
+});
+
+Deno.test("lock reports no failure if the server is gone after it has confirmed the release", async () => {
+  await using daemon = await startDaemonProcess();
+  using relay = await Relay.open(daemon.tcpPort);
+  const byeLost = relay.partitionAt('"bye"');
+  await using command = startCommand(`distrilock://127.0.0.1:${relay.port}`, ["lock", "a", "--", "true"]);
+  await within("the CLI ends its session", byeLost, 30_000);
+  equal((await within("lock exits", command.status, EXIT_MS)).code, 0);
+  doesNotMatch(command.errors, /Cannot release/);
+  await using client = await connect(daemon.url);
+  equal((await client.who("a")).heldCount, 0);
 });
 
 Deno.test("once exits within seconds of a SIGTERM if the server is gone", async () => {

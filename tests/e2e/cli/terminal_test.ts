@@ -219,3 +219,25 @@ testWithFixture(
     await shows(/job +held +EX .*nightly/);
   },
 );
+
+testWithFixture("a slow listing shows its progress only on a terminal, and erases it", async (fixture) => {
+  const { terminal, directory, shows } = fixture;
+  const output = new URL("../../../client/cli/output.ts", import.meta.url);
+  Deno.writeTextFileSync(
+    `${directory}/list.ts`,
+    `import { collect, printData } from "${output}";
+    async function* items() {
+      yield* ["a", "b"];
+      await new Promise((resolve) => setTimeout(resolve, 1_500));
+      yield "c";
+    }
+    await printData("found " + await collect(items(), "locks") + "\\n");`,
+  );
+  const list = `'${Deno.execPath()}' run -qA '${directory}/list.ts'`;
+  await terminal.type(`${list} 2>'${directory}/errors'; ${list}\n`);
+  await shows(/found a,b,c[^]*found a,b,c/);
+  const erase = "\r\x1b[K";
+  const progress = `${erase}distrilock: Listing locks: 2 so far.${erase}found a,b,c`;
+  ok(terminal.screen.includes(progress), terminal.screen);
+  equal(Deno.readTextFileSync(`${directory}/errors`), "");
+});

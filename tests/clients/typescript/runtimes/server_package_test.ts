@@ -4,6 +4,7 @@ import { existsSync, readdirSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
 import { pathToFileURL } from "node:url";
 import { connect } from "../../../../client/mod.ts";
+import { SOFTWARE_VERSION } from "../../../../client/protocol/version.ts";
 import { Libc } from "../../../../ffi/libc.ts";
 import { ASSETS } from "../../../../server/web/assets.ts";
 import { packClient } from "../../../../tools/pack.ts";
@@ -97,6 +98,94 @@ Deno.test("the server package serves the CLI, the web UI and WebSocket clients",
   for (const [path, { text }] of ASSETS) equal(await (await fetch(new URL(path, daemon.page))).text(), text);
   await using client = await connect(`ws://${new URL(daemon.page).host}`);
   ok(await client.request("job", (lock) => lock.verify()));
+});
+
+/** What Node's main thread has loaded and started by the time that it exits. */
+interface Startup {
+  readonly modules: readonly string[];
+  readonly programCount: number;
+  /** For each thread, the names of the package's files that had been loaded before it. */
+  readonly threads: readonly (readonly string[])[];
+}
+
+const STARTUP_RECORDER = `
+  const { subscribe } = require("node:diagnostics_channel");
+  const { basename } = require("node:path");
+  const startup = { programCount: 0, threads: [] };
+  const files = () => Object.keys(require.cache).filter((path) => path !== __filename);
+  subscribe("child_process", () => startup.programCount++);
+  subscribe("worker_threads", () => startup.threads.push(files().map((path) => basename(path))));
+  process.on("exit", () => {
+    const modules = process.moduleLoadList.map((entry) => entry.replace("NativeModule ", ""));
+    require("node:fs").writeFileSync(__filename + ".json", JSON.stringify({ ...startup, modules }));
+  });`;
+
+/** Runs an installed command, which must succeed. */
+async function startupOf(program: string, args: readonly string[], server = ""): Promise<Startup> {
+  const recorder = `${root}/recorder.cjs`;
+  Deno.writeTextFileSync(recorder, STARTUP_RECORDER);
+  const { code, errors } = await host.run("node", ["--require", recorder, program, ...args], {
+    DISTRILOCK_SERVER: server,
+  });
+  equal(code, 0, errors);
+  return JSON.parse(Deno.readTextFileSync(`${recorder}.json`));
+}
+
+function slowModules({ modules }: Startup): string[] {
+  return ["tls", "crypto", "internal/modules/esm/module_job"].filter((name) => modules.includes(name));
+}
+
+Deno.test("the commands of both packages load and start only what they need", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await host.serve(distrilock, ["--directory", directory.path]);
+  for (const program of [distrilock, `${distrilock}-client`]) {
+    const ls = await startupOf(program, ["ls"], daemon.server);
+    deepEqual([slowModules(ls), ls.programCount, ls.threads], [[], 0, []]);
+    // The programs are the watchdog and two signal probes. The thread starts the command.
+    const lock = await startupOf(program, ["lock", "x", "--", "sh", "-c", ":"], daemon.server);
+    deepEqual([slowModules(lock), lock.programCount, lock.threads.length], [[], 3, 1]);
+    const job = ["once", "job", "--every", "1h", "--force", "--", "sh", "-c", ":"];
+    const once = await startupOf(program, job, daemon.server);
+    deepEqual([slowModules(once), once.programCount, once.threads.length], [["crypto"], 4, 1]);
+  }
+});
+
+Deno.test("the thread for a command starts before the CLI loads, and detects a real-time signal", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await host.serve(distrilock, ["--directory", directory.path]);
+  for (const command of ["lock", "once", "lead"]) {
+    deepEqual((await startupOf(distrilock, [command, "--help"])).threads, [["distrilock.cjs"]]);
+  }
+  const args = ["lock", "x", "--server", daemon.server, "--", "sh", "-c", "kill -35 $$"];
+  deepEqual(await host.run(distrilock, args), { code: 128 + 35, output: "", errors: "" });
+});
+
+Deno.test("a thread that cannot start is reported only if there is a command to run", async () => {
+  using directory = temporaryDirectory();
+  await using daemon = await host.serve(distrilock, ["--directory", directory.path]);
+  const preload = `${root}/no_threads.cjs`;
+  Deno.writeTextFileSync(preload, 'require("worker_threads").Worker = function () { throw Error("EAGAIN") }');
+  const lock = ["lock", "x", "--no-wait", "--quiet", "--server", daemon.server, "--", "sh", "-c", "echo ran"];
+  const args = ["--require", preload, distrilock, ...lock];
+  deepEqual(await host.run("node", args), {
+    code: 0,
+    output: "ran\n",
+    errors: "distrilock: Cannot start a thread, so a real-time signal would go unnoticed: EAGAIN\n",
+  });
+  await using client = await connect(daemon.server);
+  await using _lock = await client.acquire("x");
+  deepEqual(await host.run("node", args), { code: 75, output: "", errors: "" });
+});
+
+Deno.test("the version is printed without Deno, and a failed write is reported", async () => {
+  for (const word of ["--version", "-v", "version"]) {
+    equal((await host.run(distrilock, [word])).output, `distrilock ${SOFTWARE_VERSION}\n`);
+    equal((await startupOf(distrilock, [word])).programCount, 0);
+  }
+  equal((await startupOf(distrilock, ["--version"])).modules.includes("child_process"), false);
+  const { code, errors } = await host.run("sh", ["-c", "distrilock --version >/dev/full"]);
+  equal(code, 64);
+  match(errors, /^distrilock: Cannot write to standard output: ENOSPC/);
 });
 
 Deno.test("the cron guide works with a Node that is outside cron's PATH", async () => {

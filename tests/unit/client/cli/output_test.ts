@@ -11,6 +11,7 @@ import {
   OUTPUT_OPTION,
   partyTable,
   resultText,
+  table,
 } from "../../../../client/cli/output.ts";
 import { jsonLine, tableLine } from "../../../../client/cli/requests.ts";
 import { clientText } from "../../../../client/protocol/text.ts";
@@ -215,4 +216,11 @@ Deno.test("explanationText does not show a name as free when an ancestor or desc
     const text = explanationText([{ ...none, name }, below], NOW);
     equal(text.split("  held")[0], `${name}\n  ${state}\n\npath locks on site and below\n`);
   }
+});
+
+Deno.test("a table can have 200,000 rows", () => {
+  const rows = Array.from({ length: 200_000 }, (_, index) => ({ NAME: `n${index}`, STATE: "held" }));
+  const lines = table(["NAME", "STATE"], rows, TABLE_OPTIONS).trimEnd().split("\n");
+  equal(lines.length, 200_001);
+  deepEqual([lines[0], lines[1], lines.at(-1)], ["NAME     STATE", "n0       held", "n199999  held"]);
 });
