@@ -153,6 +153,29 @@ testWithFixture("on Node, a command that dies from a real-time signal has failed
   deepEqual(await run("lock", "a", "--", `${fixture.directory}/clock.cjs/below-a-file`), [126, ""]);
 });
 
+testWithFixture("on Node, lead detects a real-time signal in every term", async ({ daemon, directory }) => {
+  const argv = [
+    "node",
+    `${directory}/package/cli/distrilock.js`,
+    "lead",
+    "a",
+    "--",
+    "sh",
+    "-c",
+    "kill -35 $$",
+  ];
+  await using command = startProcess(argv, { environment: { DISTRILOCK_SERVER: daemon.url } });
+  await eventually("two terms have ended", () => /(exited with 163[^]*){2}/.test(command.errors), 20_000);
+});
+
+testWithFixture("on Node, a command that never settles does not exit with 0", async ({ directory }) => {
+  const preload = `${directory}/lose_writes.cjs`;
+  Deno.writeTextFileSync(preload, 'require("node:fs").write = () => {};');
+  const argv = ["node", "--require", preload, `${directory}/package/cli/distrilock.js`, "--version"];
+  await using command = startProcess(argv);
+  equal((await within("the CLI exits", command.status)).code, 13);
+});
+
 Deno.test("Node still needs the workaround in client/cli/spawn.ts", { ignore: missing !== undefined }, () => {
   const program =
     'child_process.spawn("sh", ["-c", "kill -35 $$"]).on("exit", (code) => console.log(`${code}`))';
