@@ -26,7 +26,7 @@ export const LINKS = {
 };
 
 /**
- * Makes esbuild turn `import()` into `require()`. Otherwise a CommonJS bundle would start Node's slow ES module
+ * Makes esbuild turn `import()` into `require()`. Otherwise a CommonJS bundle would start Node's ES module
  * loader, which Jest does not provide at all.
  */
 export const IMPORT_AS_REQUIRE = { "dynamic-import": false } as const;

@@ -5,7 +5,6 @@
  */
 import { LockError } from "../typescript/errors.ts";
 import { maskCredentials } from "../protocol/secrets.ts";
-import { SOFTWARE_VERSION } from "../protocol/version.ts";
 import {
   closestMatch,
   type Command,
@@ -21,6 +20,7 @@ import {
 import { COMMANDS } from "./commands.ts";
 import { completion } from "./completion.ts";
 import { describe, flushMessages, printData, printMessage } from "./output.ts";
+import { VERSION_LINE } from "./version.ts";
 
 /** Commands that are in the full binary but not in `@distrilock/client`. */
 export const DAEMON_COMMANDS: readonly string[] = [
@@ -89,7 +89,7 @@ async function printHelpOrVersion(
   commands: readonly Command[],
 ): Promise<boolean> {
   if (["version", ...PROGRAM_OPTIONS.version].includes(word)) {
-    await printData(`distrilock ${SOFTWARE_VERSION}\n`);
+    await printData(VERSION_LINE);
     return true;
   }
   if (!["help", ...PROGRAM_OPTIONS.help].includes(word)) return false;

@@ -1,5 +1,5 @@
 /**
- * Starts the worker thread through which `spawn.ts` runs a command. The thread takes about as long to start as
+ * Starts the thread through which `spawn.ts` runs a command. The thread takes about as long to start as
  * Node itself, so this module imports none of the CLI, and can run before the CLI has been loaded.
  *
  * @module
@@ -51,7 +51,7 @@ export async function startWorker(threads: { readonly Worker: typeof Worker }): 
       // Without the options and the environment, the worker skips the application's `--require` scripts.
       execArgv: [],
       env: {},
-      // Otherwise Node opens the CLI's standard streams, which makes their pipes non-blocking for all writers.
+      // Otherwise Node opens the CLI's standard streams, which makes their pipes non-blocking for others.
       stdout: true,
       stderr: true,
     });

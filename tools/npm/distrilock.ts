@@ -7,7 +7,7 @@
  */
 import { writeSync } from "node:fs";
 import { needsWorker, startWorker } from "../../client/cli/spawn_worker.ts";
-import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
+import { VERSION_LINE } from "../../client/cli/version.ts";
 
 // This file runs only as a CommonJS bundle.
 declare function require(path: "node:worker_threads"): typeof import("node:worker_threads");
@@ -33,7 +33,7 @@ if (isHook && (tool === "claude" || tool === "codex" || tool === "gemini")) {
 
 function printVersion(): void {
   try {
-    writeSync(1, `distrilock ${SOFTWARE_VERSION}\n`);
+    writeSync(1, VERSION_LINE);
   } catch {
     // The CLI knows how to handle a full pipe, a closed pipe and a full disk.
     void require("./launcher.cjs").launch();

@@ -3,7 +3,7 @@ import { equal } from "node:assert/strict";
 import process from "node:process";
 import { timeZone } from "../../../client/typescript/host.ts";
 
-/** Returns the zone of a host whose `/etc/localtime` resolves to `target`, or "Intl" if `Intl` is consulted. */
+/** Returns the zone of a host whose `/etc/localtime` resolves to `target`, or "Intl" if it asks `Intl`. */
 function zoneWith(target: string): string {
   const [{ getBuiltinModule, env }, { DateTimeFormat }] = [process, Intl];
   const fs = { existsSync: () => true, realpathSync: () => target };
