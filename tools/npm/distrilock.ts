@@ -5,6 +5,14 @@
  *
  * @module
  */
+import { writeSync } from "node:fs";
+import { needsWorker, startWorker } from "../../client/cli/spawn_worker.ts";
+import { VERSION_LINE } from "../../client/cli/version.ts";
+
+// This file runs only as a CommonJS bundle.
+declare function require(path: "node:worker_threads"): typeof import("node:worker_threads");
+declare function require(path: "./launcher.cjs"): typeof import("./launcher.ts");
+
 // Without a listener, SIGUSR1 makes Node open a debugger that any local user can connect to.
 if (globalThis.process.platform !== "win32") globalThis.process.on("SIGUSR1", () => {});
 
@@ -13,7 +21,21 @@ const isHook = command === "agents" && action === "hook" && extra === undefined;
 if (isHook && (tool === "claude" || tool === "codex" || tool === "gemini")) {
   const launcher = async () => (await import("./runtime.ts")).denoCommand("main");
   import("../../agents/hook.ts").then(({ runHook }) => runHook(tool, launcher));
+} else if (command === "--version") {
+  printVersion();
 } else {
-  // The computed specifier keeps the launcher out of this file's bundle.
-  import(new URL("./launcher.ts", import.meta.url).href);
+  // The thread starts on another core while this one loads the CLI and connects.
+  const startsProgram = command === "lock" || command === "once" || command === "lead";
+  const worker = startsProgram && needsWorker() ? startWorker(require("node:worker_threads")) : undefined;
+  // The launcher has a bundle of its own, so that a hook does not have to parse the CLI.
+  void require("./launcher.cjs").launch(worker);
+}
+
+function printVersion(): void {
+  try {
+    writeSync(1, VERSION_LINE);
+  } catch {
+    // The CLI knows how to handle a full pipe, a closed pipe and a full disk.
+    void require("./launcher.cjs").launch();
+  }
 }
