@@ -91,13 +91,8 @@ export function hostName(): string | undefined {
 export function timeZone(): string {
   const setting = zoneVariable("TZ");
   if (setting) return setting;
-  if (isPermitted({ name: "env", variable: "TZ" })) {
-    // POSIX reads an empty TZ as UTC.
-    if (HOST.process?.env?.TZ === "") return "UTC";
-    // `Intl` follows the same link, but first loads its locale data, which takes tens of milliseconds.
-    const linked = zoneName("/etc/localtime");
-    if (/^(?:UTC$|[A-Z]\w+\/)/.test(linked)) return linked;
-  }
+  // POSIX reads an empty TZ as UTC.
+  if (isPermitted({ name: "env", variable: "TZ" }) && HOST.process?.env?.TZ === "") return "UTC";
   return new Intl.DateTimeFormat().resolvedOptions().timeZone ?? "unknown";
 }
 
