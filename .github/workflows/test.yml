@@ -79,4 +79,4 @@ jobs:
         run: |
           npm uninstall --global distrilock
           npx -y deno@2.9.6 task install
-          distrilock --version
+          distrilock serve --help

@@ -68,10 +68,11 @@ export async function prepareSpawn(): Promise<void> {
   const start = await startingWorker;
   startingWorker = undefined;
   if (start === undefined) return;
-  if ("worker" in start) preparedWorker = start.worker;
-  else {printMessage(
-      `Cannot start a thread, so a real-time signal would go unnoticed: ${start.error.message}`,
-    );}
+  if ("worker" in start) {
+    preparedWorker = start.worker;
+    return;
+  }
+  printMessage(`Cannot start a thread, so a real-time signal would go unnoticed: ${start.error.message}`);
 }
 
 /** Like `spawn`. Node emits some errors of the start and throws others, and this function does the same. */

@@ -6,6 +6,7 @@
  */
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
+import process from "node:process";
 import { promisify } from "node:util";
 import type { Client } from "../../client/mod.ts";
 import { HttpClient } from "./http_client.ts";
@@ -25,6 +26,9 @@ export type Feature =
 
 /** Prepares the features that an interface has. */
 export type Features = { readonly [F in Feature]?: (size: number) => Section | Promise<Section> };
+
+/** With this variable, Node would parse all root certificates at every start. */
+const ENV = { ...process.env, NODE_EXTRA_CA_CERTS: undefined };
 
 const body = () => {};
 const times = <T>(count: number, make: (index: number) => T) =>
@@ -121,7 +125,7 @@ export function etcdGatewayFeatures(http: HttpClient): Features {
 
 /** Runs a program to its end. Rejects if it fails. */
 export function run(program: string, ...args: string[]): Promise<{ stdout: string }> {
-  return promisify(execFile)(program, args, { maxBuffer: Infinity });
+  return promisify(execFile)(program, args, { maxBuffer: Infinity, env: ENV });
 }
 
 export function cliFeatures(program: string, server: string): Features {
@@ -136,7 +140,7 @@ export function cliFeatures(program: string, server: string): Features {
     // `lead` runs until it gets a signal.
     leader: (size) => async (name) => {
       const args = ["lead", `--server=${server}`, name, `--value=${"x".repeat(size)}`, "--", "echo"];
-      const child = spawn(program, args, { stdio: ["ignore", "pipe", "ignore"] });
+      const child = spawn(program, args, { stdio: ["ignore", "pipe", "ignore"], env: ENV });
       await once(child.stdout, "data");
       child.kill();
       await once(child, "exit");
