@@ -22,6 +22,7 @@ from ._errors import (
     ConnectionError, ERROR_CLASSES, LockBusyError, LockError, LockLostError, Message, NoSessionError,
     invalid, is_interrupt, sentence, session_ended,
 )
+from ._held import TrackedLock
 from ._lease import lease_session
 from ._lock import BaseLock, release_quietly
 from ._nesting import (
@@ -30,8 +31,9 @@ from ._nesting import (
 )
 from ._options import Duration, Names, check_options, to_fields, to_names, to_seconds
 from ._process import Process, begin_child
+from ._requests import QUEUE_POSITION_LOST
 from ._resolver import lookups
-from ._session import QUEUE_POSITION_LOST, Session, TrackedLock
+from ._session import Session
 from ._stores import KnownStores
 from ._waiting import Steps, begin_exit, exit_daemon_thread, io_threads, run, sleep
 
@@ -121,7 +123,8 @@ class BaseClient(Generic[LockT]):
         fork._grace = grace
         fork._reset()
         if current := self._current():
-            fork._servers = [current._address, *(one for one in self._servers if one != current._address)]
+            address = current.connector.address
+            fork._servers = [address, *(one for one in self._servers if one != address)]
         self._forks.add(fork)
         fork._is_closed = self._is_closed
         return fork
@@ -193,7 +196,7 @@ class BaseClient(Generic[LockT]):
 
     def _any_session(self) -> Steps[Session]:
         # A draining daemon rejects new sessions but still serves sessions that hold locks.
-        holding = next((one for one in list(self._sessions) if one.end is None and one._locks), None)
+        holding = next((one for one in list(self._sessions) if one.end is None and one.locks.by_id), None)
         return holding if holding is not None and self._current() is None else (yield from self._session())
 
     def _jobs(self, prefix: str) -> Steps[List[Message]]:
@@ -359,7 +362,7 @@ class BaseClient(Generic[LockT]):
                 # Second, the request ended while the client was disconnected, and its response was lost [P-25].
                 is_response_lost = error.code == "NOT_HELD" and not taken
                 # Third, the session has ended (after a process stall, say), along with any lock just granted.
-                has_expired = session.end is not None or clock.now() >= session.alive_until
+                has_expired = session.end is not None or clock.now() >= session.heartbeat.alive_until
                 is_unconfirmed = bool(taken) and error.code == "STORE_UNAVAILABLE"
                 is_session_lost = has_expired and (
                     is_unconfirmed or isinstance(error, (NoSessionError, LockLostError))
@@ -402,7 +405,7 @@ class BaseClient(Generic[LockT]):
             session = self._current() or Session(self)
         timeout = max(min(until, self._connect_until) - clock.now(), 0.1)
         yield from (session.tried if is_try else session.opened).wait(timeout)
-        errors = dict(session.failures)  # The I/O thread clears them when it connects.
+        errors = dict(session.connector.failures)  # The I/O thread clears them when it connects.
         if session.hello and not (is_try and errors.keys() >= set(self._servers)):
             self._retryable = (Exception,)
             return session
@@ -447,7 +450,7 @@ def _close_all() -> None:
     clients = list(_clients)
     # Unlike the blocks of daemon threads, this thread's suspended generators and tasks will never continue.
     for session in [session for client in clients for session in list(client._sessions)]:
-        for lock in filter(is_used_by_thread, list(session.in_use)):
+        for lock in filter(is_used_by_thread, list(session.work.in_use)):
             session.stop_work(lock)
     for session in run(close_clients(clients, is_used_by_thread)):
         session.join()

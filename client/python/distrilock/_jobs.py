@@ -15,7 +15,8 @@ from ._errors import LockError, Message, NoSessionError, ignoring, is_interrupt
 from ._lock import BaseLock
 from ._options import Duration, OnceOptions, to_fields
 from ._secrets import mask_credentials
-from ._session import Request, Session
+from ._requests import Request
+from ._session import Session
 from ._waiting import Steps, sleep
 
 Schedule = Union[str, Sequence[str]]

@@ -16,7 +16,8 @@ from ._errors import (
 from ._nesting import guard_wait
 from ._options import Duration, Names, check_options, to_fields, to_names, to_seconds
 from ._process import Process, current_process
-from ._session import QUEUE_POSITION_LOST, Session
+from ._requests import QUEUE_POSITION_LOST
+from ._session import Session
 from ._waiting import Steps, sleep
 
 LATE_GRANTS_MAX = 3  # how many grants in a row may expire on their way; the TTL may be below the round trip

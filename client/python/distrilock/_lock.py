@@ -18,7 +18,8 @@ from ._errors import (
     is_interrupt, sentence,
 )
 from ._options import Duration, describe, to_fields, to_seconds, warn
-from ._session import Request, Session
+from ._requests import Request
+from ._session import Session
 from ._waiting import Latch, Steps, may_wait, sleep
 
 
@@ -68,16 +69,17 @@ class BaseLock:
         self._ttl: float = max(options.get("ttl") or math.inf, clock.LIFE_SECONDS_MIN)
         self._max_hold: float = max(options.get("max_hold") or math.inf, clock.LIFE_SECONDS_MIN)
         self._renew_every: float = options.get("renew_every", math.inf)
-        self._granted_at = clock.now()
+        self._granted_at = now = clock.now()
         # After a long wait the time of the grant is unknown, so a renewal must establish the remaining time.
-        self._is_late = clock.now() - sent > min(self._ttl / 3, self._max_hold / 100)
-        self._until = clock.deadline_of(clock.now() if self._is_late else sent, min(self._ttl, self._max_hold))
+        self._is_late = now - sent > min(self._ttl / 3, self._max_hold / 100)
+        self._until = clock.deadline_of(now if self._is_late else sent, min(self._ttl, self._max_hold))
         self._renew_at = sent + min(self._ttl / 3, self._renew_every)
         self._last_change = 0
         self._renewal: Optional[Request] = None  # the most recent renewal
         # If the session's validity has run out (after a stall, for example), confirm it with a ping [P-18].
-        self._validity_ping = session.ping() if clock.now() >= session.valid_until else None
-        session.track(self._id, self)
+        self._validity_ping = session.ping(timer_id=self._id) if now >= session.heartbeat.valid_until else None
+        self._check_at = math.inf  # when the I/O thread next checks the lock; see _held.py
+        session.locks.add(self)
 
     def __repr__(self) -> str:
         return f"<distrilock.Lock {self.name} {self.mode} token={self.token} held={self.held}>"
@@ -107,8 +109,8 @@ class BaseLock:
     def _start_work(self) -> None:
         """Keeps the client from releasing the lock when it closes. Raises LockLostError if that is too late."""
         # Register before checking. Closing uses the opposite order, so one side always sees the other.
-        is_first = self not in self._session.in_use
-        self._session.in_use.setdefault(self, Latch())
+        is_first = self not in self._session.work.in_use
+        self._session.work.in_use.setdefault(self, Latch())
         if is_first and self._session.is_closing:
             self._loss_text = self._loss_text or "its session ended: the client was closed"
             self._session.stop_work(self)
@@ -136,7 +138,7 @@ class BaseLock:
                         yield from request.result(timeout)
                 self._released()
             finally:
-                self._session.track(self._id, None)
+                self._session.locks.forget(self._id)
         return self._loss_text is None
 
     def _release_after_work(self) -> Steps[bool]:
@@ -168,7 +170,7 @@ class BaseLock:
 
     def _released(self, *_: object) -> None:
         self._is_releasing = self._is_released = True
-        self._session.track(self._id, None)
+        self._session.locks.forget(self._id)
 
     def _convert(self, mode: str, wait: Optional[Duration], nesting: Message) -> Steps[None]:
         def done(response: Message, _sent: float) -> None:
@@ -251,7 +253,7 @@ class BaseLock:
             # The caller never received the lock, so report an outage rather than a lost lock. If the session has
             # ended, the loss stays as it is, because the client then requests the lock again in a new session.
             # So does a loss that a signal handler has raised, which may concern another lock.
-            is_outage = self._loss_reason == "store" or clock.now() >= self._session.valid_until
+            is_outage = self._loss_reason == "store" or clock.now() >= self._session.heartbeat.valid_until
             if is_outage and self._session.end is None and not is_interrupt(error):
                 raise ConnectionError(str(error), "STORE_UNAVAILABLE") from error
             raise
@@ -267,7 +269,8 @@ class BaseLock:
         # After a store outage, the session's validity may have run out before this lock was granted. The caller
         # does not get the lock until the ping has renewed it, so until then that is no reason to give the lock up.
         is_pending = self._validity_ping is not None and not self._validity_ping.settled.is_open
-        return min(self._until, self._session.alive_until, math.inf if is_pending else self._session.valid_until)
+        heartbeat = self._session.heartbeat
+        return min(self._until, heartbeat.alive_until, math.inf if is_pending else heartbeat.valid_until)
 
     def _is_lost(self) -> bool:
         """Also checks the clock, because the I/O thread may be delayed."""
@@ -280,9 +283,9 @@ class BaseLock:
         """
         if self._loss_text is None and not self._is_releasing and clock.now() >= self._deadline():
             is_over = clock.now() >= self._until
-            unconfirmed = self._session.refusal() or "the server did not confirm it in time"
+            unconfirmed = self._session.connector.refusal() or "the server did not confirm it in time"
             # A renewal cannot extend `max_hold`, so then a pause is not the reason.
-            pause = None if is_over and self._ends_at_max_hold() else self._session.describe_pause()
+            pause = None if is_over and self._ends_at_max_hold() else self._session.heartbeat.describe_pause()
             causes = [self._describe_expiry(), pause] if is_over else [pause or unconfirmed]
             self._loss_text = ": ".join(filter(None, causes))
 
@@ -299,7 +302,7 @@ class BaseLock:
 
     def _lose(self, why: str, is_expiry: bool = True, reason: Optional[str] = None) -> None:
         """Reports the loss of the lock. Runs in the I/O thread."""
-        self._session.track(self._id, None)
+        self._session.locks.forget(self._id)
         if is_expiry and self._is_releasing and self._loss_text is None:
             return  # The release began before the lock expired.
         if self._loss_text is None:
@@ -313,7 +316,7 @@ class BaseLock:
         if callback == "on_yield" and not self._is_handed_over:
             # Defer, or the callback could release the lock before the caller has it.
             self._has_early_yield = True
-        elif function is not None and (not self._session.is_closing or self in self._session.in_use):
+        elif function is not None and (not self._session.is_closing or self in self._session.work.in_use):
             self._dispatch(callback, function)
 
     def _dispatch(self, callback: str, function: Callable[[Any], object]) -> None:
@@ -346,9 +349,9 @@ class BaseLock:
                 self._ttl = min(self._ttl, ttl)
                 self._until = min(self._until, clock.deadline_of(request.sent, ttl))
             self._renew_at = clock.now() + min(self._ttl / 6, self._renew_every)
-            self._session.due = 0
+            self._session.locks.schedule(self._id)
 
-        request = Request("renew", to_fields(lock=self._id, ttl=ttl, at_least=at_least), done)
+        request = Request("renew", to_fields(lock=self._id, ttl=ttl, at_least=at_least), done, self._id)
         self._session.run(send)
         return request
 
@@ -360,4 +363,4 @@ def release_quietly(taken: Iterable[BaseLock]) -> Steps[None]:
     """
     for lock in taken:
         with contextlib.suppress(LockError):
-            yield from lock._release(lock._session.cleanup_timeout())
+            yield from lock._release(lock._session.requests.cleanup_timeout())

@@ -19,10 +19,11 @@ from typing import Any, Dict, Generic, Iterable, List, Optional, Set, Tuple, Typ
 
 from . import _clock as clock
 from ._errors import LockBusyError, LockError, LockLostError, Message, invalid, is_interrupt, sentence
+from ._held import TrackedLock
 from ._lock import BaseLock, Role
 from ._options import CALLBACKS
 from ._process import Process, current_process
-from ._session import Session, TrackedLock
+from ._session import Session
 from ._waiting import Steps, T, with_alarm
 
 WARNING_SECONDS = 2.0  # how long a request that seems nested waits before the client warns about it

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import _thread
 import contextlib
+import contextvars
+import functools
 import sys
 import threading
 import time
-from typing import Callable, Generator, Set, Tuple, TypeVar, cast
+from typing import Any, Callable, Dict, Generator, Iterator, List, Optional, Set, Tuple, TypeVar, cast
 
 from . import _clock as clock
 from ._errors import NoResponseError
@@ -23,6 +25,9 @@ Steps = Generator[Tuple["Latch", float], None, T]  # a timeout of -1 means no li
 _is_exiting = False
 # Thread or greenlet ids. Not a thread-local, because gevent may patch `threading` after this import.
 io_threads: Set[int] = set()
+# The calls that `batch_loop_calls` has collected, by event loop.
+_batch: contextvars.ContextVar[Optional[Dict[Any, List[Callable[[], object]]]]]
+_batch = contextvars.ContextVar("distrilock-batch", default=None)
 
 
 class Latch:
@@ -92,6 +97,40 @@ def with_alarm(steps: Steps[T], at: float, alarm: Callable[[], object]) -> Steps
         return cast(T, stop.value)
     finally:
         steps.close()
+
+
+def call_in_loop(loop: Any, call: Callable[[], object]) -> None:
+    """Schedules a call on an asyncio event loop, from any thread. Does nothing if the loop is closed."""
+    batch = _batch.get()
+    if batch is not None:
+        batch.setdefault(loop, []).append(call)
+        return
+    try:
+        loop.call_soon_threadsafe(call)
+    except RuntimeError:  # The loop is closed.
+        pass
+
+
+@contextlib.contextmanager
+def batch_loop_calls() -> Iterator[None]:
+    """Defers `call_in_loop` to the end of the block, because each wake-up of a loop costs a system call."""
+    batch: Dict[Any, List[Callable[[], object]]] = {}
+    _batch.set(batch)
+    try:
+        yield
+    finally:
+        _batch.set(None)
+        for loop, calls in batch.items():
+            call_in_loop(loop, functools.partial(_call_all, iter(calls)))
+
+
+def _call_all(calls: Iterator[Callable[[], object]]) -> None:
+    try:
+        for call in calls:
+            call()
+    except BaseException:  # The loop may run again after an interrupt, and the other tasks must not wait for ever.
+        _call_all(calls)
+        raise
 
 
 def begin_exit() -> None:

@@ -7,7 +7,8 @@ from typing import Any, Deque, Optional
 from . import _clock as clock
 from ._client import BaseClient
 from ._errors import ConnectionError, Message, ignoring
-from ._session import Request, Session
+from ._requests import Request
+from ._session import Session
 from ._waiting import Latch, Steps, sleep
 
 EVENTS_MAX = 10_000  # unread events; one resync event replaces any beyond these

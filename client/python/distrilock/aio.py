@@ -29,7 +29,7 @@ from ._nesting import Section, enclosing_fields, enter_handle, exit_handle, is_u
 from ._options import (
     AcquireOptions, CALLBACKS, Duration, HoldOptions, LeaseOptions, Names, OnceOptions, check_options,
 )
-from ._waiting import Latch, Steps, T
+from ._waiting import Latch, Steps, T, call_in_loop
 from ._watch import BaseWatch
 
 if TYPE_CHECKING:
@@ -57,17 +57,24 @@ async def _run(steps: Steps[T]) -> T:
 async def _wait(latch: Latch, timeout: float) -> None:
     if latch.is_open:
         return
-    loop, woken = asyncio.get_running_loop(), asyncio.Event()
-    wake = functools.partial(loop.call_soon_threadsafe, woken.set)
-    timer = None if timeout < 0 else loop.call_later(timeout, woken.set)
+    loop = asyncio.get_running_loop()
+    woken = loop.create_future()
+    resolve = functools.partial(_resolve, woken)
+    wake = functools.partial(call_in_loop, loop, resolve)
+    timer = None if timeout < 0 else loop.call_later(timeout, resolve)
     latch.wakers.add(wake)
     try:
         if not latch.is_open:
-            await woken.wait()
+            await woken
     finally:
         latch.wakers.discard(wake)
         if timer is not None:
             timer.cancel()
+
+
+def _resolve(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
 
 
 class Lock(BaseLock):
@@ -123,8 +130,7 @@ class Lock(BaseLock):
             _callback_tasks.add(task)
             task.add_done_callback(_callback_tasks.discard)
 
-        with contextlib.suppress(RuntimeError):  # The loop is closed.
-            self._loop.call_soon_threadsafe(start)
+        call_in_loop(self._loop, start)
 
 
 class _Lost:

@@ -32,7 +32,7 @@ from typing import Any, Callable, Dict, Generator, Iterator, List, Optional, Tup
 from unittest import mock
 
 import distrilock
-from distrilock import _clock, _connection, _errors, _resolver, _waiting
+from distrilock import _clock, _connection, _errors, _requests, _resolver, _waiting
 
 SERVERS = os.environ["TEST_SERVERS"].split(",")
 RELAY = os.environ["TEST_RELAY"]
@@ -345,7 +345,7 @@ class ClientTest(unittest.TestCase):
             self.client.close()
 
         self.addCleanup(signal.signal, signal.SIGUSR1, signal.signal(signal.SIGUSR1, handle))
-        original = json.dumps
+        original = _requests._encode
 
         def dumps(message: Any, **options: Any) -> str:
             # The signal comes while a request is made.
@@ -353,7 +353,7 @@ class ClientTest(unittest.TestCase):
                 signal.raise_signal(signal.SIGUSR1)
             return original(message, **options)
 
-        with mock.patch("json.dumps", dumps):
+        with mock.patch.object(_requests, "_encode", dumps):
             self.assertRaises(distrilock.ConnectionError, self.client.who, "b")
         self.assertEqual(released, [True])
         self.assertTrue(is_free(self.other, "a"))
@@ -547,7 +547,7 @@ class ClientTest(unittest.TestCase):
                         stack.enter_context(mock.patch(opener, side_effect=PermissionError))
                 for name in texts if how == "removed" else ():
                     os.remove(name)
-                client._current()._socket.shutdown(socket.SHUT_RDWR)
+                client._current()._wire.socket.shutdown(socket.SHUT_RDWR)
                 client.acquire("a/after", wait=TIMEOUT)
                 lock.check()
 
@@ -556,7 +556,7 @@ class ClientTest(unittest.TestCase):
         with distrilock.connect(SERVERS[0], access_key=key, grace=3) as client:
             lock = client.acquire("keyless")
             key.side_effect = RuntimeError("the vault is sealed")
-            client._current()._socket.shutdown(socket.SHUT_RDWR)
+            client._current()._wire.socket.shutdown(socket.SHUT_RDWR)
             lock.lost.wait(TIMEOUT)
             self.assertRaisesRegex(distrilock.LockLostError, "the vault is sealed", lock.check)
 
@@ -670,7 +670,7 @@ class ClientTest(unittest.TestCase):
             key = mock.Mock(return_value=valid_key)
             with distrilock.connect(GUARDED, access_key=key, ca_file=CA, grace=0) as client:
                 key.side_effect = itertools.chain(["wrong", "wrong"], itertools.repeat(valid_key))
-                client._current()._socket.shutdown(socket.SHUT_RDWR)
+                client._current()._wire.socket.shutdown(socket.SHUT_RDWR)
                 threading.Timer(1, lock.release).start()
                 client.acquire("a/rotated", wait=TIMEOUT)
                 self.assertGreater(key.call_count, 3)
@@ -692,7 +692,7 @@ class ClientTest(unittest.TestCase):
                 wrong = socket.getaddrinfo(*proxy.getsockname(), 0, socket.SOCK_STREAM)
                 lookups = itertools.chain([wrong, wrong], itertools.repeat(resolved))
                 with mock.patch("socket.getaddrinfo", side_effect=lookups):
-                    client._current()._socket.shutdown(socket.SHUT_RDWR)
+                    client._current()._wire.socket.shutdown(socket.SHUT_RDWR)
                     client.acquire("a/proxied", wait=TIMEOUT)
                     thread.join()
 
@@ -799,7 +799,7 @@ class ClientTest(unittest.TestCase):
         context = multiprocessing.get_context("fork")
         with self.client.lock("a") as lock:
             results = context.SimpleQueue()
-            connection = lock._session._socket
+            connection = lock._session._wire.socket
 
             def child() -> None:
                 # gevent keeps polling the descriptor, and terminates the child if it is closed.
@@ -819,7 +819,7 @@ class ClientTest(unittest.TestCase):
 
     def test_child_can_reuse_the_socket_descriptor(self) -> None:
         context = multiprocessing.get_context("fork")
-        number = self.client.acquire("a")._session._socket.fileno()
+        number = self.client.acquire("a")._session._wire.socket.fileno()
 
         def child() -> None:
             # Mimic a process that daemonizes: it closes all descriptors and then opens its log.
@@ -1655,7 +1655,7 @@ class SeveralDaemonsTest(unittest.TestCase):
                     time.sleep(0.01)
                 with client.lock("b"):
                     self.assertEqual(other.who("b")["heldCount"], 1)
-                    self.assertEqual(client._current()._address.geturl(), fallback)
+                    self.assertEqual(client._current().connector.address.geturl(), fallback)
                     lock.check()
 
     def test_killed_daemon_loses_locks_and_waiters_fail_over(self) -> None:
