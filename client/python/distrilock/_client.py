@@ -33,7 +33,7 @@ from ._options import Duration, Names, check_options, to_fields, to_names, to_se
 from ._process import Process, begin_child
 from ._requests import QUEUE_POSITION_LOST
 from ._resolver import lookups
-from ._session import Session
+from ._session import Session, State
 from ._stores import KnownStores
 from ._waiting import Steps, begin_exit, exit_daemon_thread, io_threads, run, sleep
 
@@ -324,10 +324,15 @@ class BaseClient(Generic[LockT]):
     ) -> Steps[LockT]:
         until = math.inf if wait is None else clock.now() + wait
         renew_every = options.pop("renew_every", math.inf)
-        is_single = len(names) == 1 and options.get("any") is None
-        fields = to_fields(**options, name=names[0]) if is_single else to_fields(**options, names=names)
+        fields = to_fields(**options)
+        if len(names) == 1 and options.get("any") is None:
+            fields["name"] = names[0]
+        else:
+            fields["names"] = names
         create_lock = self._lock_factory(options)
-        options.update({key: to_seconds(key, options[key]) for key in ("ttl", "max_hold") if options.get(key)})
+        for key in ("ttl", "max_hold"):
+            if options.get(key):
+                options[key] = to_seconds(key, options[key])
         options["renew_every"] = renew_every
         if options.get("on_yield"):
             fields["yield"] = True
@@ -400,6 +405,10 @@ class BaseClient(Generic[LockT]):
         if self._is_closed:
             exit_daemon_thread()
             raise session_ended("the client was closed")
+        current = self._current()
+        if current is not None and current.state is State.OPEN and current.opened.is_open:
+            self._retryable = (Exception,)
+            return current
         self._connect_until = clock.now() + self._offline_timeout()
         with self._opening:
             session = self._current() or Session(self)

@@ -1,10 +1,11 @@
 """The clock, timeouts and expiry arithmetic."""
 from __future__ import annotations
 
+import functools
 import random
 import sys
 import time
-from typing import Optional
+from typing import Callable, Optional
 
 RESPONSE_SECONDS = 2.0  # how long to wait for a response after `wait` expires
 RESUME_SECONDS_MAX = 1.0  # maximum backoff between connection attempts
@@ -18,12 +19,12 @@ LIFE_SECONDS_MIN = 0.1  # the server rounds a shorter `ttl` or `max_hold` up to 
 PAUSE_SECONDS = 0.5  # if the I/O thread wakes this late, the process was paused
 STORE_RETRY_SECONDS = 30.0  # how long to retry while the server's store is unavailable
 
-
-def now() -> float:
-    """Returns monotonic seconds including system suspend, which time.monotonic() omits on Linux and macOS."""
-    if sys.platform == "win32":
-        return time.monotonic()
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+# Returns monotonic seconds including system suspend, which time.monotonic() omits on Linux and macOS.
+now: Callable[[], float]
+if sys.platform == "win32":
+    now = time.monotonic
+else:
+    now = functools.partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 def deadline_of(since: float, life: float, left: Optional[float] = None) -> float:

@@ -68,9 +68,8 @@ class Heartbeat:
             return None
         return f"this process was paused for at least {round(seconds * 1000)} ms"
 
-    def detect_pause(self, sleep_seconds: float = 0) -> None:
+    def detect_pause(self, now: float, sleep_seconds: float) -> None:
         """Call this before and after each sleep of the I/O thread, with the length of the sleep that follows."""
-        now = clock.now()
         if now - self._wake_by >= clock.PAUSE_SECONDS:
             self._pause = (now, now - self._wake_by)
         self._wake_by = now + sleep_seconds

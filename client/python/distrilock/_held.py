@@ -24,7 +24,7 @@ class TrackedLock(Protocol):
     _check_at: float
     _renewal: Optional[Request]
     _loss_text: Optional[str]
-    _sections: List[Any]
+    _sections: Dict[Any, None]
 
     def _deadline(self) -> float: ...
     def _check_expiry(self) -> None: ...

@@ -7,20 +7,24 @@ expires locally before it expires on the server. A lost lock is never reacquired
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import enum
 import math
 import threading
-from typing import Any, Callable, ContextManager, Dict, Iterable, List, NoReturn, Optional
+from typing import Any, Callable, Collection, ContextManager, Dict, Iterable, List, NoReturn, Optional, Set, Tuple
 
 from . import _clock as clock
 from ._errors import (
-    ConnectionError, LockBusyError, LockError, LockLostError, Message, NoResponseError, NoSessionError, ignoring,
-    is_interrupt, sentence,
+    ConnectionError, LockBusyError, LockError, LockLostError, Message, NoResponseError, NoSessionError, is_interrupt,
+    sentence,
 )
 from ._options import Duration, describe, to_fields, to_seconds, warn
 from ._requests import Request
 from ._session import Session
 from ._waiting import Latch, Steps, may_wait, sleep
+
+# The sections that the current context has entered, innermost first. Some may have exited. See _nesting.py.
+context_sections: contextvars.ContextVar[Tuple[Any, ...]] = contextvars.ContextVar("distrilock", default=())
 
 
 class Role(enum.Enum):
@@ -34,38 +38,49 @@ class Role(enum.Enum):
 class BaseLock:
     """The part of a lock that the synchronous and asyncio interfaces share."""
 
+    # `_sections_mutex` guards these fields, and the sets of sections.
+    _has_block = False  # whether the lock ends with a block or callback
+    _is_release_due = False  # whether the last section must release the lock
+    _is_ending = False  # whether its release is decided, so that no section may join
+    _conversion: Optional[object] = None  # the latest conversion, unless it is known to have succeeded
+    _has_unrelated = False  # whether a sharer may be unrelated to the holder, or invited by one that is
+    _converter: Optional[object] = None  # the `Section.share` that has converted the lock for itself
+    _has_warned = False  # whether a request that seems nested in this lock has logged a warning
+    _passed_for: Optional[BaseLock] = None  # the outermost lock in whose block this one has passed waiters
+
+    _loss_text: Optional[str] = None  # set once the lock is lost
+    _loss_reason: Optional[str] = None  # the server's reason code, if the server reported the loss
+    _is_releasing = _is_released = False
+    _has_early_yield = _is_handed_over = False
+    _last_change = 0  # the id of the latest renewal that has changed the TTL
+    _renewal: Optional[Request] = None  # the most recent renewal
+
     def __init__(self, session: Session, options: Message, grant: Message, sent: float) -> None:
-        parts = grant.get("all", [grant])
         self.name: str = grant["name"]
         self.tokens: Dict[str, int] = {}
-        for part in parts:  # the slots of a semaphore share one name
-            self.tokens.setdefault(part["name"], part["token"])
         self.slot: Optional[int] = grant.get("slot")  # zero-based; the first if several were taken
-        self.slots: Dict[int, int] = {part["slot"]: part["token"] for part in parts if "slot" in part}
+        self.slots: Dict[int, int] = {}
         # Values stored by previous holders: `text`, and `valid` (False after a crash or data loss).
-        self.values: Dict[str, Message] = {part["name"]: part["value"] for part in parts if "value" in part}
+        self.values: Dict[str, Message] = {}
+        for part in grant.get("all", (grant,)):
+            self.tokens.setdefault(part["name"], part["token"])  # The slots of a semaphore share one name.
+            if "slot" in part:
+                self.slots[part["slot"]] = part["token"]
+            if "value" in part:
+                self.values[part["name"]] = part["value"]
         self.mode: str = grant["mode"]
         self._lost = Latch()
-        self._sections: List[Any] = []  # the running blocks and callbacks; see _nesting.py
+        # The running blocks and callbacks, as an ordered set. Iterate over a copy, because a signal handler or
+        # another thread can change it. See _nesting.py.
+        self._sections: Dict[Any, None] = {}
+        self._guests: Set[Any] = set()  # those whose role is not HOLDER
+        self._left_sections: Set[Any] = set()  # those that are running, but have released their share
         self._handle_sections: List[Any] = []  # those that `with lock` has started
-        self._sections_mutex = threading.RLock()  # guards `_sections` and the next eight fields
-        self._left_sections: List[Any] = []  # those that are running, but have released their share
-        self._has_block = False  # whether the lock ends with a block or callback
-        self._is_release_due = False  # whether the last section must release the lock
-        self._is_ending = False  # whether its release is decided, so that no section may join
-        self._conversion: Optional[object] = None  # the latest conversion, unless it is known to have succeeded
-        self._has_unrelated = False  # whether a sharer may be unrelated to the holder, or invited by one that is
-        self._converter: Optional[object] = None  # the `Section.share` that has converted the lock for itself
-        self._has_warned = False  # whether a request that seems nested in this lock has logged a warning
-        self._passed_for: Optional[BaseLock] = None  # the outermost lock in whose block this one has passed waiters
+        self._sections_mutex = threading.RLock()
         self._process = session.process
         self._id: int = grant["lock"]
         self._session = session
         self._options = options
-        self._loss_text: Optional[str] = None  # set once the lock is lost
-        self._loss_reason: Optional[str] = None  # the server's reason code, if the server reported the loss
-        self._is_releasing = self._is_released = False
-        self._has_early_yield = self._is_handed_over = False
         self._ttl: float = max(options.get("ttl") or math.inf, clock.LIFE_SECONDS_MIN)
         self._max_hold: float = max(options.get("max_hold") or math.inf, clock.LIFE_SECONDS_MIN)
         self._renew_every: float = options.get("renew_every", math.inf)
@@ -74,8 +89,6 @@ class BaseLock:
         self._is_late = now - sent > min(self._ttl / 3, self._max_hold / 100)
         self._until = clock.deadline_of(now if self._is_late else sent, min(self._ttl, self._max_hold))
         self._renew_at = sent + min(self._ttl / 3, self._renew_every)
-        self._last_change = 0
-        self._renewal: Optional[Request] = None  # the most recent renewal
         # If the session's validity has run out (after a stall, for example), confirm it with a ping [P-18].
         self._validity_ping = session.ping(timer_id=self._id) if now >= session.heartbeat.valid_until else None
         self._check_at = math.inf  # when the I/O thread next checks the lock; see _held.py
@@ -120,7 +133,7 @@ class BaseLock:
         with self._mutex:
             if self._has_caller_left():
                 return True
-            if any(section.role is not Role.HOLDER for section in self._sections):
+            if self._guests:
                 self._leave_own_sections()
                 if self._sections or not self._is_release_due:
                     return not self._is_lost()
@@ -130,12 +143,15 @@ class BaseLock:
             # Never reset this flag: the release may take effect before the response, or despite an error.
             self._is_releasing = True
             try:
-                # A lock that is already gone counts as released. An earlier loss is reported by a push.
-                with ignoring(LockLostError, NoSessionError):
-                    request = Request("release", {"lock": self._id}, self._released)
-                    self._session.send(request)
-                    if may_wait():
-                        yield from request.result(timeout)
+                request = Request("release", {"lock": self._id}, self._released)
+                self._session.send(request)
+                if may_wait():
+                    yield from request.result(timeout)
+                self._released()
+            # A lock that is already gone counts as released. An earlier loss is reported by a push.
+            except (LockLostError, NoSessionError) as error:
+                if is_interrupt(error):
+                    raise
                 self._released()
             finally:
                 self._session.locks.forget(self._id)
@@ -146,13 +162,16 @@ class BaseLock:
         Ends a block, whose result an outage can no longer affect. The release then continues in the background,
         because the caller may be a process that has seconds left to shut down.
         """
-        with ignoring(NoResponseError):
+        try:
             return (yield from self._release(clock.RESPONSE_SECONDS))
+        except NoResponseError as error:
+            if is_interrupt(error):
+                raise
         return self._loss_text is None
 
     def _leave_own_sections(self) -> None:
         """Gives up the caller's part of a shared lock."""
-        own = [section for section in self._sections if section.is_callers()]
+        own = _callers(self._sections)
         # All sections have the same object, so a call from any other thread or task may be on behalf of any of them.
         if not own or any(section.role is Role.INVITED for section in own) or self._is_lost():
             self._is_release_due = True
@@ -160,13 +179,13 @@ class BaseLock:
         for section in own:
             section.has_left = True
             section.leave(self)
-        self._left_sections += own
+        self._left_sections.update(own)
 
     def _has_caller_left(self) -> bool:
         """Whether the caller has released its share, so that the lock is now only that of other sections."""
-        if not self._left_sections or not self._sections or any(section.is_callers() for section in self._sections):
+        if not self._left_sections or not self._sections or _callers(self._sections):
             return False
-        return any(section.is_callers() for section in self._left_sections)
+        return bool(_callers(self._left_sections))
 
     def _released(self, *_: object) -> None:
         self._is_releasing = self._is_released = True
@@ -185,11 +204,11 @@ class BaseLock:
             if self._has_caller_left():
                 raise LockLostError(f'Lock "{self.name}" was already released.', "NOT_HELD")
             # The server sees one holder, so it would let a reader become a writer beside the other reader.
-            if self._has_unrelated and not all(section.is_callers() for section in self._sections):
+            if self._has_unrelated and len(_callers(self._sections)) < len(self._sections):
                 advice = "Retry later, or pass the lock to nested blocks as within=lock."
                 raise LockBusyError(f'Cannot convert lock "{self.name}": another task shares it. {advice}', "BUSY")
             conversion = self._conversion = object()
-            self._converter = self._sections[0].share if self._has_unrelated else Role.HOLDER
+            self._converter = list(self._sections)[0].share if self._has_unrelated else Role.HOLDER
         yield from self._request("convert", {"lock": self._id, "mode": mode, **nesting}, wait, done)
         if self._is_lost():  # The process may have stalled since the response was sent.
             self.check()
@@ -348,12 +367,17 @@ class BaseLock:
                 # The new TTL may take effect before the response arrives, or despite an error.
                 self._ttl = min(self._ttl, ttl)
                 self._until = min(self._until, clock.deadline_of(request.sent, ttl))
+                self._session.locks.schedule(self._id)
             self._renew_at = clock.now() + min(self._ttl / 6, self._renew_every)
-            self._session.locks.schedule(self._id)
 
         request = Request("renew", to_fields(lock=self._id, ttl=ttl, at_least=at_least), done, self._id)
         self._session.run(send)
         return request
+
+
+def _callers(sections: Collection[Any]) -> List[Any]:
+    """Returns those of `sections` that the calling thread and task have entered."""
+    return [section for section in context_sections.get() if section in sections and section.is_callers()]
 
 
 def release_quietly(taken: Iterable[BaseLock]) -> Steps[None]:

@@ -26,6 +26,9 @@ class Mailbox:
         self._reader.setblocking(False)
         self._writer.setblocking(False)
         connections.update((self._reader, self._writer))
+        self._poll: Optional[select.poll] = None  # preferred, because `select` fails for descriptors above 1,023
+        if hasattr(select, "poll"):
+            self._start_polling(None, False)
 
     def post(self, call: Callable[[], object]) -> None:
         """Queues a call. Safe in any thread and in signal handlers."""
@@ -55,21 +58,24 @@ class Mailbox:
         self._sleep = object()
         if self._calls:
             seconds = 0
-        if hasattr(select, "poll"):  # `select.select` fails for descriptors above 1,023.
-            poll = select.poll()
-            poll.register(self._reader, select.POLLIN)
-            if connection is not None:
-                poll.register(connection, select.POLLIN | select.POLLOUT if has_output else select.POLLIN)
-            ready = dict(poll.poll(math.ceil(seconds * 1000)))
-            self._has_wake_up = self._reader.fileno() in ready
-            ready_count = len(ready)
-        else:
+        if self._poll is None:
             sockets = [] if connection is None else [connection]
             readable = select.select([self._reader, *sockets], sockets if has_output else [], [], seconds)[0]
-            self._has_wake_up = self._reader in readable
-            ready_count = len(readable)
+            ready = {one.fileno(): 0 for one in readable}
+        else:
+            if connection is not self._polled or has_output is not self._polls_output:
+                self._start_polling(connection, has_output)
+            ready = dict(self._poll.poll(math.ceil(seconds * 1000)))
         self._sleep = None
-        return ready_count > int(self._has_wake_up)
+        self._has_wake_up = self._reader.fileno() in ready
+        return len(ready) > self._has_wake_up
+
+    def _start_polling(self, connection: Optional[socket.socket], has_output: bool) -> None:
+        self._polled, self._polls_output = connection, has_output
+        self._poll = select.poll()
+        self._poll.register(self._reader, select.POLLIN)
+        if connection is not None:
+            self._poll.register(connection, select.POLLIN | (select.POLLOUT if has_output else 0))
 
     def close(self) -> None:
         self._reader.close()

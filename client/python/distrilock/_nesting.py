@@ -9,7 +9,6 @@ A hint never rejects a request, and never shares a lock that conflicts with it. 
 """
 from __future__ import annotations
 
-import contextvars
 import logging
 import re
 import sys
@@ -20,7 +19,7 @@ from typing import Any, Dict, Generic, Iterable, List, Optional, Set, Tuple, Typ
 from . import _clock as clock
 from ._errors import LockBusyError, LockError, LockLostError, Message, invalid, is_interrupt, sentence
 from ._held import TrackedLock
-from ._lock import BaseLock, Role
+from ._lock import BaseLock, Role, context_sections
 from ._options import CALLBACKS
 from ._process import Process, current_process
 from ._session import Session
@@ -66,10 +65,12 @@ class Section(Generic[LockT]):
             self.granted = weakref.ref(lock)  # remains after `exit`, without keeping the lock alive
             self.lock = lock
             lock._has_unrelated |= share is not Role.HOLDER
-            lock._sections = [*lock._sections, self]
+            if role is not Role.HOLDER:
+                lock._guests.add(self)
+            lock._sections[self] = None
             lock._has_block |= bool(self.taken)
         # A section can exit in another context, so `enter` prunes the variable instead.
-        _sections.set((self, *(outer for outer in _sections.get() if outer.lock)))
+        context_sections.set((self, *(outer for outer in context_sections.get() if outer.lock)))
 
     def join(self, lock: LockT, role: Role, share: object) -> bool:
         """Enters the lock of another section. Returns False if the lock has ended or cannot be shared now."""
@@ -87,9 +88,10 @@ class Section(Generic[LockT]):
 
     def leave(self, lock: LockT) -> None:
         """Stops using the lock. The caller holds its mutex."""
-        lock._sections = [other for other in lock._sections if other is not self]
+        lock._sections.pop(self, None)
+        lock._guests.discard(self)
         lock._is_release_due |= lock in self.taken
-        if all(other.role is Role.HOLDER for other in lock._sections):
+        if not lock._guests:
             lock._has_unrelated = False
 
     def exit(self) -> None:
@@ -99,7 +101,7 @@ class Section(Generic[LockT]):
             return
         with lock._mutex:
             self.leave(lock)
-            lock._left_sections = [other for other in lock._left_sections if other is not self]
+            lock._left_sections.discard(self)
             if lock._sections and lock in self.taken:
                 self.has_passed_on = True
                 self.taken.remove(lock)
@@ -112,10 +114,7 @@ class Section(Generic[LockT]):
 
     def is_callers(self) -> bool:
         """Whether the calling thread and task have entered this section, and still have its context."""
-        return self.thread == _current_thread() and self.task is _current_task() and self in _sections.get()
-
-
-_sections: contextvars.ContextVar[Tuple[Section[Any], ...]] = contextvars.ContextVar("distrilock", default=())
+        return self.thread == _current_thread() and self.task is _current_task() and self in context_sections.get()
 
 
 def enter_handle(lock: BaseLock) -> None:
@@ -137,12 +136,12 @@ def exit_handle(lock: BaseLock) -> List[BaseLock]:
 
 def is_used_by_thread(lock: TrackedLock) -> bool:
     """Whether a section of `lock` runs in the calling thread, and so cannot finish while that thread waits."""
-    return any(section.thread == _current_thread() for section in lock._sections)
+    return any(section.thread == _current_thread() for section in list(lock._sections))
 
 
 def is_used_by_context(lock: TrackedLock) -> bool:
     """Whether the calling task runs in a section of `lock`, or was started by one that may be awaiting it."""
-    return any(section in lock._sections for section in _sections.get())
+    return any(section in lock._sections for section in context_sections.get())
 
 
 def share_explicitly(
@@ -159,7 +158,7 @@ def share_explicitly(
     if not _covers(within, names, options):
         raise invalid(f"{subject} does not cover the request for {_quoted(names)}. {_WIDEN_ADVICE}")
     # The lock may have been passed on by an unrelated reader, even by one that has finished since.
-    share = next((outer.share for outer in _sections.get() if outer.granted() is within), Role.HOLDER)
+    share = next((outer.share for outer in context_sections.get() if outer.granted() is within), Role.HOLDER)
     if not section.join(within, Role.INVITED, share):
         within.check()
         raise LockLostError(f'Lock "{within.name}" was already released.', "NOT_HELD")
@@ -231,18 +230,17 @@ def enclosing_fields(session: Session) -> Message:
     with other programs [P-195]. Another client's block is only a hint: tests use a second client in one thread to
     play a rival, and expect its wait to time out.
     """
-    sections = _sections.get()
-    if not sections:
-        return {}
     enclosing = [
         {
             "session": lock._session.hello["session"],
             "lock": lock._id,
             "proven": section.is_callers() and lock._session._client._scope is session._client._scope,
         }
-        for section in sections
+        for section in context_sections.get()
         if (lock := section.lock) and not section.has_left and not lock._process.is_parent and lock.held
     ]
+    if not enclosing:
+        return {}
     enclosing.sort(key=lambda outer: not outer["proven"])
     del enclosing[session.hello["limits"].get("enclosingMax", 0):]
     return {"enclosing": enclosing} if enclosing else {}
@@ -257,8 +255,13 @@ def guard_wait(
     but a long wait logs a warning, and a timeout explains the likely cause.
     """
     blockers = [(outer, lock) for outer, lock in _enclosing(scope) if lock.held and _can_block(lock, names, options)]
-    if not blockers:
-        return (yield from acquiring)
+    return _guard_blocked_wait(blockers, lock_class, names, options, acquiring) if blockers else acquiring
+
+
+def _guard_blocked_wait(
+    blockers: List[Tuple[Section[Any], BaseLock]], lock_class: Type[BaseLock], names: List[str], options: Message,
+    acquiring: Steps[T],
+) -> Steps[T]:
     for outer, lock in blockers:
         if outer.is_callers():
             advice = "To share it, use lock(reentrant=True)." if _covers(lock, names, options) else _WIDEN_ADVICE
@@ -347,7 +350,7 @@ def _enclosing(scope: object) -> List[Tuple[Section[Any], BaseLock]]:
     """Returns the running sections of this context with their locks, innermost first."""
     return [
         (section, lock)
-        for section in _sections.get()
+        for section in context_sections.get()
         if (lock := section.lock) and not section.has_left and not lock._process.is_parent
         if lock._session._client._scope is scope and not lock._is_releasing
     ]

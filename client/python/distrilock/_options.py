@@ -163,7 +163,9 @@ def describe(seconds: float) -> str:
 
 def to_names(names: Names) -> List[str]:
     """Returns the distinct names, in order."""
-    given = list(names) if not isinstance(names, (str, bytes)) and isinstance(names, Iterable) else [names]
+    if isinstance(names, str):
+        return [names]
+    given = list(names) if not isinstance(names, bytes) and isinstance(names, Iterable) else [names]
     for name in given:
         if not isinstance(name, str):
             raise TypeError(f"Lock name must be a str, got {type(name).__name__}.")

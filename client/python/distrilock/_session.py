@@ -362,15 +362,14 @@ class Session:
         due = -math.inf  # Messages may have arrived together with the hello.
         while self.end is None:
             has_input = self._sleep(due, wire.socket, bool(wire.output))
-            wire.flush()  # Send the new requests first, so that the server works while this thread reads.
+            if wire.output:  # Send the new requests first, so that the server works while this thread reads.
+                wire.flush()
             # Always read before running timers, so that data received during a stall prevents a heartbeat timeout.
             is_due = clock.now() >= due
             if has_input or is_due:
                 self._receive(wire, is_due)
             if is_due:
                 self.run_timers()
-            if wire.output:
-                wire.flush()
             due = self._due()
 
     def _receive(self, wire: Wire, is_thorough: bool) -> None:
@@ -463,8 +462,8 @@ class Session:
         """Whether the session is draining, and has nothing left that a resume would save."""
         # A request that failed as "unavailable" may have been granted. Only a resume reveals that [P-109].
         # A session whose releases a failover can forget [P-200] is never told to drain.
-        is_pending = any(one.op != "ping" for one in self.requests.by_id.values())
-        return self.is_draining and self.locks.is_empty() and not is_pending
+        is_empty = self.is_draining and self.locks.is_empty()
+        return is_empty and all(one.op == "ping" for one in self.requests.by_id.values())
 
     def _reconnect(self, error: Exception, connected_at: float) -> None:
         """Handles a disconnect: resumes within the grace period, or ends the session."""
@@ -493,11 +492,13 @@ class Session:
 
     def _sleep(self, until: float, connection: Optional[socket.socket], has_output: bool) -> bool:
         """Sleeps and then runs the queued calls. Returns whether `connection` may have input."""
-        self._start_callbacks()
-        seconds = min(max(until - clock.now(), 0), clock.SLICE_SECONDS)
-        self.heartbeat.detect_pause(seconds)
+        if self.callbacks:
+            self._start_callbacks()
+        now = clock.now()
+        seconds = min(max(until - now, 0), clock.SLICE_SECONDS)
+        self.heartbeat.detect_pause(now, seconds)
         has_input = self._mailbox.sleep(seconds, connection, has_output)
-        self.heartbeat.detect_pause()
+        self.heartbeat.detect_pause(clock.now(), 0)
         self._mailbox.run_calls()
         return has_input
 

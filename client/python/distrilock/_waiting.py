@@ -43,8 +43,10 @@ class Latch:
     def open(self) -> None:
         self.is_open = True
         for wake in list(self.wakers):
-            with contextlib.suppress(RuntimeError):  # already woken, or the event loop is closed
+            try:
                 wake()
+            except RuntimeError:  # already woken
+                pass
 
     def wait(self, timeout: float = -1) -> Steps[bool]:
         yield self, timeout
