@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import functools
+import math
 import random
 import sys
 import time
@@ -33,6 +34,15 @@ def deadline_of(since: float, life: float, left: Optional[float] = None) -> floa
     of the full duration (at most 1 s) for the holder to stop.
     """
     return since + (life if left is None else left) * 0.98 - min(life * 0.03, 1.0)
+
+
+def renewal_time(since: float, interval: float) -> float:
+    """
+    Returns when to renew a lock next. That is up to 5% of `interval` early, so that locks with the same interval are
+    renewed together and the I/O thread wakes less often.
+    """
+    at = since + interval
+    return at if at == math.inf else at - at % (interval / 20)
 
 
 def backoff(attempt: int) -> float:

@@ -88,7 +88,7 @@ class BaseLock:
         # After a long wait the time of the grant is unknown, so a renewal must establish the remaining time.
         self._is_late = now - sent > min(self._ttl / 3, self._max_hold / 100)
         self._until = clock.deadline_of(now if self._is_late else sent, min(self._ttl, self._max_hold))
-        self._renew_at = sent + min(self._ttl / 3, self._renew_every)
+        self._renew_at = clock.renewal_time(sent, min(self._ttl / 3, self._renew_every))
         # If the session's validity has run out (after a stall, for example), confirm it with a ping [P-18].
         self._validity_ping = session.ping(timer_id=self._id) if now >= session.heartbeat.valid_until else None
         self._check_at = math.inf  # when the I/O thread next checks the lock; see _held.py
@@ -357,7 +357,7 @@ class BaseLock:
             known = -math.inf if self._is_late else self._until
             self._until = max(sent + left, min(known, clock.now() + left))
             self._is_late = False
-            self._renew_at = sent + min(self._ttl / 3, self._renew_every)
+            self._renew_at = clock.renewal_time(sent, min(self._ttl / 3, self._renew_every))
 
         def send() -> None:
             self._session.put(request)

@@ -70,7 +70,7 @@ class Section(Generic[LockT]):
             lock._sections[self] = None
             lock._has_block |= bool(self.taken)
         # A section can exit in another context, so `enter` prunes the variable instead.
-        context_sections.set((self, *(outer for outer in context_sections.get() if outer.lock)))
+        context_sections.set((self, *[outer for outer in context_sections.get() if outer.lock]))
 
     def join(self, lock: LockT, role: Role, share: object) -> bool:
         """Enters the lock of another section. Returns False if the lock has ended or cannot be shared now."""
@@ -173,7 +173,7 @@ def find_shareable(
     together need no `reentrant` and no proof, because sharing lets nothing run that they would have excluded.
     """
     found: List[Tuple[Section[LockT], LockT]] = []
-    for outer, lock in _enclosing(scope):
+    for outer, lock in _enclosing(scope, names, options):
         if lock.mode == "NL" or not _covers(lock, names, options):
             continue
         is_compatible = lock.mode not in (_conflicts(options) or ())
@@ -230,19 +230,17 @@ def enclosing_fields(session: Session) -> Message:
     with other programs [P-195]. Another client's block is only a hint: tests use a second client in one thread to
     play a rival, and expect its wait to time out.
     """
-    enclosing = [
-        {
-            "session": lock._session.hello["session"],
-            "lock": lock._id,
-            "proven": section.is_callers() and lock._session._client._scope is session._client._scope,
-        }
-        for section in context_sections.get()
-        if (lock := section.lock) and not section.has_left and not lock._process.is_parent and lock.held
-    ]
-    if not enclosing:
-        return {}
-    enclosing.sort(key=lambda outer: not outer["proven"])
-    del enclosing[session.hello["limits"].get("enclosingMax", 0):]
+    count_max = session.hello["limits"].get("enclosingMax", 0)
+    proven: List[Message] = []
+    hints: List[Message] = []
+    for section in context_sections.get():
+        if len(proven) >= count_max:
+            break
+        if (lock := section.lock) and not section.has_left and not lock._process.is_parent and lock.held:
+            is_proven = section.is_callers() and lock._session._client._scope is session._client._scope
+            outer = {"session": lock._session.hello["session"], "lock": lock._id, "proven": is_proven}
+            (proven if is_proven else hints).append(outer)
+    enclosing = (proven + hints)[:count_max]
     return {"enclosing": enclosing} if enclosing else {}
 
 
@@ -254,7 +252,8 @@ def guard_wait(
     without contention, so that the application's tests find the mistake. A request that only seems nested waits,
     but a long wait logs a warning, and a timeout explains the likely cause.
     """
-    blockers = [(outer, lock) for outer, lock in _enclosing(scope) if lock.held and _can_block(lock, names, options)]
+    enclosing = _enclosing(scope, names, options)
+    blockers = [(outer, lock) for outer, lock in enclosing if lock.held and _can_block(lock, names, options)]
     return _guard_blocked_wait(blockers, lock_class, names, options, acquiring) if blockers else acquiring
 
 
@@ -346,12 +345,14 @@ def _conflicts(options: Message) -> Optional[Set[str]]:
     return _CONFLICTS.get(_ALIASES.get(mode, mode))
 
 
-def _enclosing(scope: object) -> List[Tuple[Section[Any], BaseLock]]:
-    """Returns the running sections of this context with their locks, innermost first."""
+def _enclosing(scope: object, names: List[str], options: Message) -> List[Tuple[Section[Any], BaseLock]]:
+    """Returns the running sections of this context whose locks may cover or block a request, innermost first."""
+    is_tree, wanted = options.get("tree"), set(names)
     return [
         (section, lock)
         for section in context_sections.get()
-        if (lock := section.lock) and not section.has_left and not lock._process.is_parent
+        if (lock := section.lock) and (is_tree or not lock.tokens.keys().isdisjoint(wanted))
+        if not section.has_left and not lock._process.is_parent
         if lock._session._client._scope is scope and not lock._is_releasing
     ]
 

@@ -15,7 +15,7 @@ import distrilock
 from distrilock import aio
 from test_client import SERVERS, TIMEOUT, FakeServer
 
-FEW, MANY = 50, 500
+FEW, MANY = 100, 1_000
 
 
 class Steps:
@@ -74,7 +74,7 @@ class GrowthTest(unittest.TestCase):
                 contextvars.Context().run(asyncio.run, run(count))
             return steps.count / count
 
-        self.assertLess(steps_per_lock(MANY), 1.5 * steps_per_lock(FEW))
+        self.assertLess(steps_per_lock(MANY), 1.25 * steps_per_lock(FEW))
 
     def test_renewals(self) -> None:
         async def scenario(client: aio.Client, names: List[str]) -> None:
