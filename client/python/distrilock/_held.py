@@ -66,7 +66,7 @@ class HeldLocks:
     def schedule(self, lock_id: int) -> None:
         lock = self.by_id.get(lock_id)
         if lock is not None:
-            self._set_timer(lock, min(lock._renew_at, lock._deadline()))
+            self._set_timer(lock, min(lock._renew_at, lock._deadline()) if lock._loss_text is None else -math.inf)
 
     def due(self) -> float:
         """Returns when `run_timers` has work next."""

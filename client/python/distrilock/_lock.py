@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import enum
+import functools
 import math
 import threading
 from typing import Any, Callable, Collection, ContextManager, Dict, Iterable, List, NoReturn, Optional, Set, Tuple
@@ -307,6 +308,8 @@ class BaseLock:
             pause = None if is_over and self._ends_at_max_hold() else self._session.heartbeat.describe_pause()
             causes = [self._describe_expiry(), pause] if is_over else [pause or unconfirmed]
             self._loss_text = ": ".join(filter(None, causes))
+            # A late response may just have postponed the lock's timer.
+            self._session.run(functools.partial(self._session.locks.schedule, self._id))
 
     def _ends_at_max_hold(self) -> bool:
         # The client gives a lock up early, by less than a tenth of its limit. After a pause, both limits may have

@@ -196,8 +196,8 @@ class AsyncioTest(unittest.IsolatedAsyncioTestCase):
                 pass
 
         for _ in range(101):
-            # The first wait is for the session, and the second for the response.
-            with mock.patch.object(aio, "_wait", side_effect=[None, asyncio.CancelledError]):
+            # The session is open, so the only wait is for the response.
+            with mock.patch.object(aio, "_wait", side_effect=[asyncio.CancelledError]):
                 with self.assertRaises(asyncio.CancelledError):
                     await watch()
             await watch()

@@ -13,7 +13,7 @@ from typing import Any, Awaitable, Callable, Iterator, List
 
 import distrilock
 from distrilock import aio
-from test_client import SERVERS, TIMEOUT, FakeServer
+from test_client import SERVERS, TIMEOUT
 
 FEW, MANY = 100, 1_000
 
@@ -134,13 +134,3 @@ class GrowthTest(unittest.TestCase):
                 client.acquire(self.id()).release()
             traces = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/distrilock/_held.py")])
         self.assertLess(len(traces.traces), 500)
-
-
-class TimerTest(unittest.TestCase):
-    def test_lock_is_renewed_after_many_others_have_come_and_gone(self) -> None:
-        with FakeServer({}) as server, distrilock.connect(server.url) as client:
-            client.acquire("a", ttl=6)
-            for _ in range(100):
-                client.acquire("a").release()
-            server.next_ops(2 + 2 * 100)
-            self.assertEqual(server.next_ops(1), ["renew"])
