@@ -22,6 +22,7 @@ from ._errors import (
     ConnectionError, ERROR_CLASSES, LockBusyError, LockError, LockLostError, Message, NoSessionError,
     invalid, is_interrupt, sentence, session_ended,
 )
+from ._held import TrackedLock
 from ._lease import lease_session
 from ._lock import BaseLock, release_quietly
 from ._nesting import (
@@ -30,8 +31,9 @@ from ._nesting import (
 )
 from ._options import Duration, Names, check_options, to_fields, to_names, to_seconds
 from ._process import Process, begin_child
+from ._requests import QUEUE_POSITION_LOST
 from ._resolver import lookups
-from ._session import QUEUE_POSITION_LOST, Session, TrackedLock
+from ._session import Session, State
 from ._stores import KnownStores
 from ._waiting import Steps, begin_exit, exit_daemon_thread, io_threads, run, sleep
 
@@ -121,7 +123,8 @@ class BaseClient(Generic[LockT]):
         fork._grace = grace
         fork._reset()
         if current := self._current():
-            fork._servers = [current._address, *(one for one in self._servers if one != current._address)]
+            address = current.connector.address
+            fork._servers = [address, *(one for one in self._servers if one != address)]
         self._forks.add(fork)
         fork._is_closed = self._is_closed
         return fork
@@ -193,7 +196,7 @@ class BaseClient(Generic[LockT]):
 
     def _any_session(self) -> Steps[Session]:
         # A draining daemon rejects new sessions but still serves sessions that hold locks.
-        holding = next((one for one in list(self._sessions) if one.end is None and one._locks), None)
+        holding = next((one for one in list(self._sessions) if one.end is None and one.locks.by_id), None)
         return holding if holding is not None and self._current() is None else (yield from self._session())
 
     def _jobs(self, prefix: str) -> Steps[List[Message]]:
@@ -321,10 +324,15 @@ class BaseClient(Generic[LockT]):
     ) -> Steps[LockT]:
         until = math.inf if wait is None else clock.now() + wait
         renew_every = options.pop("renew_every", math.inf)
-        is_single = len(names) == 1 and options.get("any") is None
-        fields = to_fields(**options, name=names[0]) if is_single else to_fields(**options, names=names)
+        fields = to_fields(**options)
+        if len(names) == 1 and options.get("any") is None:
+            fields["name"] = names[0]
+        else:
+            fields["names"] = names
         create_lock = self._lock_factory(options)
-        options.update({key: to_seconds(key, options[key]) for key in ("ttl", "max_hold") if options.get(key)})
+        for key in ("ttl", "max_hold"):
+            if options.get(key):
+                options[key] = to_seconds(key, options[key])
         options["renew_every"] = renew_every
         if options.get("on_yield"):
             fields["yield"] = True
@@ -359,7 +367,7 @@ class BaseClient(Generic[LockT]):
                 # Second, the request ended while the client was disconnected, and its response was lost [P-25].
                 is_response_lost = error.code == "NOT_HELD" and not taken
                 # Third, the session has ended (after a process stall, say), along with any lock just granted.
-                has_expired = session.end is not None or clock.now() >= session.alive_until
+                has_expired = session.end is not None or clock.now() >= session.heartbeat.alive_until
                 is_unconfirmed = bool(taken) and error.code == "STORE_UNAVAILABLE"
                 is_session_lost = has_expired and (
                     is_unconfirmed or isinstance(error, (NoSessionError, LockLostError))
@@ -397,12 +405,16 @@ class BaseClient(Generic[LockT]):
         if self._is_closed:
             exit_daemon_thread()
             raise session_ended("the client was closed")
+        current = self._current()
+        if current is not None and current.state is State.OPEN and current.opened.is_open:
+            self._retryable = (Exception,)
+            return current
         self._connect_until = clock.now() + self._offline_timeout()
         with self._opening:
             session = self._current() or Session(self)
         timeout = max(min(until, self._connect_until) - clock.now(), 0.1)
         yield from (session.tried if is_try else session.opened).wait(timeout)
-        errors = dict(session.failures)  # The I/O thread clears them when it connects.
+        errors = dict(session.connector.failures)  # The I/O thread clears them when it connects.
         if session.hello and not (is_try and errors.keys() >= set(self._servers)):
             self._retryable = (Exception,)
             return session
@@ -447,7 +459,7 @@ def _close_all() -> None:
     clients = list(_clients)
     # Unlike the blocks of daemon threads, this thread's suspended generators and tasks will never continue.
     for session in [session for client in clients for session in list(client._sessions)]:
-        for lock in filter(is_used_by_thread, list(session.in_use)):
+        for lock in filter(is_used_by_thread, list(session.work.in_use)):
             session.stop_work(lock)
     for session in run(close_clients(clients, is_used_by_thread)):
         session.join()

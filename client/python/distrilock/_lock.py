@@ -7,19 +7,25 @@ expires locally before it expires on the server. A lost lock is never reacquired
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import enum
+import functools
 import math
 import threading
-from typing import Any, Callable, ContextManager, Dict, Iterable, List, NoReturn, Optional
+from typing import Any, Callable, Collection, ContextManager, Dict, Iterable, List, NoReturn, Optional, Set, Tuple
 
 from . import _clock as clock
 from ._errors import (
-    ConnectionError, LockBusyError, LockError, LockLostError, Message, NoResponseError, NoSessionError, ignoring,
-    is_interrupt, sentence,
+    ConnectionError, LockBusyError, LockError, LockLostError, Message, NoResponseError, NoSessionError, is_interrupt,
+    sentence,
 )
 from ._options import Duration, describe, to_fields, to_seconds, warn
-from ._session import Request, Session
+from ._requests import Request
+from ._session import Session
 from ._waiting import Latch, Steps, may_wait, sleep
+
+# The sections that the current context has entered, innermost first. Some may have exited. See _nesting.py.
+context_sections: contextvars.ContextVar[Tuple[Any, ...]] = contextvars.ContextVar("distrilock", default=())
 
 
 class Role(enum.Enum):
@@ -33,51 +39,61 @@ class Role(enum.Enum):
 class BaseLock:
     """The part of a lock that the synchronous and asyncio interfaces share."""
 
+    # `_sections_mutex` guards these fields, and the sets of sections.
+    _has_block = False  # whether the lock ends with a block or callback
+    _is_release_due = False  # whether the last section must release the lock
+    _is_ending = False  # whether its release is decided, so that no section may join
+    _conversion: Optional[object] = None  # the latest conversion, unless it is known to have succeeded
+    _has_unrelated = False  # whether a sharer may be unrelated to the holder, or invited by one that is
+    _converter: Optional[object] = None  # the `Section.share` that has converted the lock for itself
+    _has_warned = False  # whether a request that seems nested in this lock has logged a warning
+    _passed_for: Optional[BaseLock] = None  # the outermost lock in whose block this one has passed waiters
+
+    _loss_text: Optional[str] = None  # set once the lock is lost
+    _loss_reason: Optional[str] = None  # the server's reason code, if the server reported the loss
+    _is_releasing = _is_released = False
+    _has_early_yield = _is_handed_over = False
+    _last_change = 0  # the id of the latest renewal that has changed the TTL
+    _renewal: Optional[Request] = None  # the most recent renewal
+
     def __init__(self, session: Session, options: Message, grant: Message, sent: float) -> None:
-        parts = grant.get("all", [grant])
         self.name: str = grant["name"]
         self.tokens: Dict[str, int] = {}
-        for part in parts:  # the slots of a semaphore share one name
-            self.tokens.setdefault(part["name"], part["token"])
         self.slot: Optional[int] = grant.get("slot")  # zero-based; the first if several were taken
-        self.slots: Dict[int, int] = {part["slot"]: part["token"] for part in parts if "slot" in part}
+        self.slots: Dict[int, int] = {}
         # Values stored by previous holders: `text`, and `valid` (False after a crash or data loss).
-        self.values: Dict[str, Message] = {part["name"]: part["value"] for part in parts if "value" in part}
+        self.values: Dict[str, Message] = {}
+        for part in grant.get("all", (grant,)):
+            self.tokens.setdefault(part["name"], part["token"])  # The slots of a semaphore share one name.
+            if "slot" in part:
+                self.slots[part["slot"]] = part["token"]
+            if "value" in part:
+                self.values[part["name"]] = part["value"]
         self.mode: str = grant["mode"]
         self._lost = Latch()
-        self._sections: List[Any] = []  # the running blocks and callbacks; see _nesting.py
+        # The running blocks and callbacks, as an ordered set. Iterate over a copy, because a signal handler or
+        # another thread can change it. See _nesting.py.
+        self._sections: Dict[Any, None] = {}
+        self._guests: Set[Any] = set()  # those whose role is not HOLDER
+        self._left_sections: Set[Any] = set()  # those that are running, but have released their share
         self._handle_sections: List[Any] = []  # those that `with lock` has started
-        self._sections_mutex = threading.RLock()  # guards `_sections` and the next eight fields
-        self._left_sections: List[Any] = []  # those that are running, but have released their share
-        self._has_block = False  # whether the lock ends with a block or callback
-        self._is_release_due = False  # whether the last section must release the lock
-        self._is_ending = False  # whether its release is decided, so that no section may join
-        self._conversion: Optional[object] = None  # the latest conversion, unless it is known to have succeeded
-        self._has_unrelated = False  # whether a sharer may be unrelated to the holder, or invited by one that is
-        self._converter: Optional[object] = None  # the `Section.share` that has converted the lock for itself
-        self._has_warned = False  # whether a request that seems nested in this lock has logged a warning
-        self._passed_for: Optional[BaseLock] = None  # the outermost lock in whose block this one has passed waiters
+        self._sections_mutex = threading.RLock()
         self._process = session.process
         self._id: int = grant["lock"]
         self._session = session
         self._options = options
-        self._loss_text: Optional[str] = None  # set once the lock is lost
-        self._loss_reason: Optional[str] = None  # the server's reason code, if the server reported the loss
-        self._is_releasing = self._is_released = False
-        self._has_early_yield = self._is_handed_over = False
         self._ttl: float = max(options.get("ttl") or math.inf, clock.LIFE_SECONDS_MIN)
         self._max_hold: float = max(options.get("max_hold") or math.inf, clock.LIFE_SECONDS_MIN)
         self._renew_every: float = options.get("renew_every", math.inf)
-        self._granted_at = clock.now()
+        self._granted_at = now = clock.now()
         # After a long wait the time of the grant is unknown, so a renewal must establish the remaining time.
-        self._is_late = clock.now() - sent > min(self._ttl / 3, self._max_hold / 100)
-        self._until = clock.deadline_of(clock.now() if self._is_late else sent, min(self._ttl, self._max_hold))
-        self._renew_at = sent + min(self._ttl / 3, self._renew_every)
-        self._last_change = 0
-        self._renewal: Optional[Request] = None  # the most recent renewal
+        self._is_late = now - sent > min(self._ttl / 3, self._max_hold / 100)
+        self._until = clock.deadline_of(now if self._is_late else sent, min(self._ttl, self._max_hold))
+        self._renew_at = clock.renewal_time(sent, min(self._ttl / 3, self._renew_every))
         # If the session's validity has run out (after a stall, for example), confirm it with a ping [P-18].
-        self._validity_ping = session.ping() if clock.now() >= session.valid_until else None
-        session.track(self._id, self)
+        self._validity_ping = session.ping(timer_id=self._id) if now >= session.heartbeat.valid_until else None
+        self._check_at = math.inf  # when the I/O thread next checks the lock; see _held.py
+        session.locks.add(self)
 
     def __repr__(self) -> str:
         return f"<distrilock.Lock {self.name} {self.mode} token={self.token} held={self.held}>"
@@ -107,8 +123,8 @@ class BaseLock:
     def _start_work(self) -> None:
         """Keeps the client from releasing the lock when it closes. Raises LockLostError if that is too late."""
         # Register before checking. Closing uses the opposite order, so one side always sees the other.
-        is_first = self not in self._session.in_use
-        self._session.in_use.setdefault(self, Latch())
+        is_first = self not in self._session.work.in_use
+        self._session.work.in_use.setdefault(self, Latch())
         if is_first and self._session.is_closing:
             self._loss_text = self._loss_text or "its session ended: the client was closed"
             self._session.stop_work(self)
@@ -118,7 +134,7 @@ class BaseLock:
         with self._mutex:
             if self._has_caller_left():
                 return True
-            if any(section.role is not Role.HOLDER for section in self._sections):
+            if self._guests:
                 self._leave_own_sections()
                 if self._sections or not self._is_release_due:
                     return not self._is_lost()
@@ -128,15 +144,18 @@ class BaseLock:
             # Never reset this flag: the release may take effect before the response, or despite an error.
             self._is_releasing = True
             try:
-                # A lock that is already gone counts as released. An earlier loss is reported by a push.
-                with ignoring(LockLostError, NoSessionError):
-                    request = Request("release", {"lock": self._id}, self._released)
-                    self._session.send(request)
-                    if may_wait():
-                        yield from request.result(timeout)
+                request = Request("release", {"lock": self._id}, self._released)
+                self._session.send(request)
+                if may_wait():
+                    yield from request.result(timeout)
+                self._released()
+            # A lock that is already gone counts as released. An earlier loss is reported by a push.
+            except (LockLostError, NoSessionError) as error:
+                if is_interrupt(error):
+                    raise
                 self._released()
             finally:
-                self._session.track(self._id, None)
+                self._session.locks.forget(self._id)
         return self._loss_text is None
 
     def _release_after_work(self) -> Steps[bool]:
@@ -144,13 +163,16 @@ class BaseLock:
         Ends a block, whose result an outage can no longer affect. The release then continues in the background,
         because the caller may be a process that has seconds left to shut down.
         """
-        with ignoring(NoResponseError):
+        try:
             return (yield from self._release(clock.RESPONSE_SECONDS))
+        except NoResponseError as error:
+            if is_interrupt(error):
+                raise
         return self._loss_text is None
 
     def _leave_own_sections(self) -> None:
         """Gives up the caller's part of a shared lock."""
-        own = [section for section in self._sections if section.is_callers()]
+        own = _callers(self._sections)
         # All sections have the same object, so a call from any other thread or task may be on behalf of any of them.
         if not own or any(section.role is Role.INVITED for section in own) or self._is_lost():
             self._is_release_due = True
@@ -158,17 +180,17 @@ class BaseLock:
         for section in own:
             section.has_left = True
             section.leave(self)
-        self._left_sections += own
+        self._left_sections.update(own)
 
     def _has_caller_left(self) -> bool:
         """Whether the caller has released its share, so that the lock is now only that of other sections."""
-        if not self._left_sections or not self._sections or any(section.is_callers() for section in self._sections):
+        if not self._left_sections or not self._sections or _callers(self._sections):
             return False
-        return any(section.is_callers() for section in self._left_sections)
+        return bool(_callers(self._left_sections))
 
     def _released(self, *_: object) -> None:
         self._is_releasing = self._is_released = True
-        self._session.track(self._id, None)
+        self._session.locks.forget(self._id)
 
     def _convert(self, mode: str, wait: Optional[Duration], nesting: Message) -> Steps[None]:
         def done(response: Message, _sent: float) -> None:
@@ -183,11 +205,11 @@ class BaseLock:
             if self._has_caller_left():
                 raise LockLostError(f'Lock "{self.name}" was already released.', "NOT_HELD")
             # The server sees one holder, so it would let a reader become a writer beside the other reader.
-            if self._has_unrelated and not all(section.is_callers() for section in self._sections):
+            if self._has_unrelated and len(_callers(self._sections)) < len(self._sections):
                 advice = "Retry later, or pass the lock to nested blocks as within=lock."
                 raise LockBusyError(f'Cannot convert lock "{self.name}": another task shares it. {advice}', "BUSY")
             conversion = self._conversion = object()
-            self._converter = self._sections[0].share if self._has_unrelated else Role.HOLDER
+            self._converter = list(self._sections)[0].share if self._has_unrelated else Role.HOLDER
         yield from self._request("convert", {"lock": self._id, "mode": mode, **nesting}, wait, done)
         if self._is_lost():  # The process may have stalled since the response was sent.
             self.check()
@@ -251,7 +273,7 @@ class BaseLock:
             # The caller never received the lock, so report an outage rather than a lost lock. If the session has
             # ended, the loss stays as it is, because the client then requests the lock again in a new session.
             # So does a loss that a signal handler has raised, which may concern another lock.
-            is_outage = self._loss_reason == "store" or clock.now() >= self._session.valid_until
+            is_outage = self._loss_reason == "store" or clock.now() >= self._session.heartbeat.valid_until
             if is_outage and self._session.end is None and not is_interrupt(error):
                 raise ConnectionError(str(error), "STORE_UNAVAILABLE") from error
             raise
@@ -267,7 +289,8 @@ class BaseLock:
         # After a store outage, the session's validity may have run out before this lock was granted. The caller
         # does not get the lock until the ping has renewed it, so until then that is no reason to give the lock up.
         is_pending = self._validity_ping is not None and not self._validity_ping.settled.is_open
-        return min(self._until, self._session.alive_until, math.inf if is_pending else self._session.valid_until)
+        heartbeat = self._session.heartbeat
+        return min(self._until, heartbeat.alive_until, math.inf if is_pending else heartbeat.valid_until)
 
     def _is_lost(self) -> bool:
         """Also checks the clock, because the I/O thread may be delayed."""
@@ -280,11 +303,13 @@ class BaseLock:
         """
         if self._loss_text is None and not self._is_releasing and clock.now() >= self._deadline():
             is_over = clock.now() >= self._until
-            unconfirmed = self._session.refusal() or "the server did not confirm it in time"
+            unconfirmed = self._session.connector.refusal() or "the server did not confirm it in time"
             # A renewal cannot extend `max_hold`, so then a pause is not the reason.
-            pause = None if is_over and self._ends_at_max_hold() else self._session.describe_pause()
+            pause = None if is_over and self._ends_at_max_hold() else self._session.heartbeat.describe_pause()
             causes = [self._describe_expiry(), pause] if is_over else [pause or unconfirmed]
             self._loss_text = ": ".join(filter(None, causes))
+            # A late response may just have postponed the lock's timer.
+            self._session.run(functools.partial(self._session.locks.schedule, self._id))
 
     def _ends_at_max_hold(self) -> bool:
         # The client gives a lock up early, by less than a tenth of its limit. After a pause, both limits may have
@@ -299,7 +324,7 @@ class BaseLock:
 
     def _lose(self, why: str, is_expiry: bool = True, reason: Optional[str] = None) -> None:
         """Reports the loss of the lock. Runs in the I/O thread."""
-        self._session.track(self._id, None)
+        self._session.locks.forget(self._id)
         if is_expiry and self._is_releasing and self._loss_text is None:
             return  # The release began before the lock expired.
         if self._loss_text is None:
@@ -313,7 +338,7 @@ class BaseLock:
         if callback == "on_yield" and not self._is_handed_over:
             # Defer, or the callback could release the lock before the caller has it.
             self._has_early_yield = True
-        elif function is not None and (not self._session.is_closing or self in self._session.in_use):
+        elif function is not None and (not self._session.is_closing or self in self._session.work.in_use):
             self._dispatch(callback, function)
 
     def _dispatch(self, callback: str, function: Callable[[Any], object]) -> None:
@@ -335,7 +360,7 @@ class BaseLock:
             known = -math.inf if self._is_late else self._until
             self._until = max(sent + left, min(known, clock.now() + left))
             self._is_late = False
-            self._renew_at = sent + min(self._ttl / 3, self._renew_every)
+            self._renew_at = clock.renewal_time(sent, min(self._ttl / 3, self._renew_every))
 
         def send() -> None:
             self._session.put(request)
@@ -345,12 +370,17 @@ class BaseLock:
                 # The new TTL may take effect before the response arrives, or despite an error.
                 self._ttl = min(self._ttl, ttl)
                 self._until = min(self._until, clock.deadline_of(request.sent, ttl))
+                self._session.locks.schedule(self._id)
             self._renew_at = clock.now() + min(self._ttl / 6, self._renew_every)
-            self._session.due = 0
 
-        request = Request("renew", to_fields(lock=self._id, ttl=ttl, at_least=at_least), done)
+        request = Request("renew", to_fields(lock=self._id, ttl=ttl, at_least=at_least), done, self._id)
         self._session.run(send)
         return request
+
+
+def _callers(sections: Collection[Any]) -> List[Any]:
+    """Returns those of `sections` that the calling thread and task have entered."""
+    return [section for section in context_sections.get() if section in sections and section.is_callers()]
 
 
 def release_quietly(taken: Iterable[BaseLock]) -> Steps[None]:
@@ -360,4 +390,4 @@ def release_quietly(taken: Iterable[BaseLock]) -> Steps[None]:
     """
     for lock in taken:
         with contextlib.suppress(LockError):
-            yield from lock._release(lock._session.cleanup_timeout())
+            yield from lock._release(lock._session.requests.cleanup_timeout())
