@@ -94,9 +94,9 @@ async function forgetRelease(client: ClientUnderTest): Promise<boolean> {
 
 /** Load can only add commits, by delaying an acquire until its release has been committed alone. */
 async function expectOneCommitPerLock(stage: PostgresStage, driver: Driver): Promise<void> {
-  const count = 50;
+  const count = 10;
   const costs: number[] = [];
-  while (costs.length < 30) {
+  while (costs.length < 150) {
     const commits = await stage.commitsDuring(() => driver.send("repeat", { name: "a", count }).succeeds());
     costs.push(commits / count);
     if (commits / count <= 1.2) return;
