@@ -189,6 +189,8 @@ class FastRandom extends Random {
 class CountingChecker extends Checker {
   /** When each lock that is being released would have expired, in Unix milliseconds. */
   readonly #deadlines = new WeakMap<ObservedLock, number>();
+  /** When each release began, in Unix milliseconds. */
+  readonly #releases = new WeakMap<ObservedLock, number>();
 
   constructor(readonly load: Load, deployment: Deployment, severity: Severity) {
     super(deployment, severity);
@@ -217,11 +219,15 @@ class CountingChecker extends Checker {
       const granted = [from, Date.now()] as const;
       const sighting = this.load.sightings.getOrInsert(`${name} ${token}`, { name, token, granted });
       if (hold.changedAtMs > 0 || lock.mode !== options.mode) sighting.isConverted = true;
+      // The response to a conversion can arrive, with a new token, after the release was sent.
+      const releasedMs = this.#releases.get(lock);
+      if (releasedMs !== undefined) sighting.released ??= [releasedMs, Infinity];
     }
     super.changed(hold, isUpgrade);
   }
 
   override release(lock: ObservedLock, step: "begun" | "succeeded"): void {
+    if (step === "begun") this.#releases.set(lock, Date.now());
     if (step === "begun") this.#deadlines.set(lock, Date.now() + lock.remaining());
     // A disconnected client's release resolves when its session expires, without having reached a server.
     else if (Date.now() >= (this.#deadlines.get(lock) ?? Infinity) - TOLERANCE_MS) return;
