@@ -427,5 +427,5 @@ for (const { name, run, missing } of sections) {
   await using bed = new Testbed();
   const text = missing ? `Skipped: ${missing}` : await run(bed);
   console.log(`\n${name}\n\n${text}\n`);
-  if (options.write && !missing) await saveSection(name, text);
+  if (options.write && !missing) await saveSection(name, text, roundMs);
 }

@@ -96,9 +96,9 @@ export function ratios(ours: Row, peer: Row): number[] {
 }
 
 /** Replaces one section's table on the benchmark page, and the sentence that describes the latest run. */
-export async function saveSection(name: string, table: string): Promise<void> {
+export async function saveSection(name: string, table: string, roundMs: number): Promise<void> {
   await replaceSection(PAGE, `bench ${name}`, table);
-  await replaceSection(PAGE, "bench run", describeRun());
+  await replaceSection(PAGE, "bench run", `${describeRun()} Rounds of ${roundMs} ms.`);
 }
 
 /** Returns a sentence with the commit, the date and the machine. */
