@@ -61,8 +61,8 @@ const BACKGROUND_ATTEMPT_MS = 20_000;
 const IS_BROWSER = /^Mozilla/.test(globalThis.navigator?.userAgent ?? "");
 /** Internal abort reason that cancels the remaining attempts once one has succeeded. */
 const FOUND = new ConnectionError(CONNECTION_LOST);
-/** The abort reason for work that is over. The default reason costs a stack trace each time. */
-const OVER = new ConnectionError(CONNECTION_LOST);
+/** A shared abort reason, because the default reason costs a stack trace each time. */
+const NO_LONGER_NEEDED = new ConnectionError(CONNECTION_LOST);
 
 /** Operations that are safe to retry in another session. */
 const REPEATABLE: ReadonlySet<Operation> = new Set([
@@ -209,7 +209,7 @@ export class Failover implements SessionEvents {
       await failover.session({ limitMs: untilMs - options.clock.now(), signal });
       return failover;
     } catch (error) {
-      search.abort(OVER);
+      search.abort(NO_LONGER_NEEDED);
       await failover.close();
       if (error === signal.reason || !(error instanceof ConnectionError)) throw error;
       throw forCaller(error);
@@ -394,7 +394,7 @@ export class Failover implements SessionEvents {
    * closed.
    */
   close(): Promise<void> {
-    for (const each of [this, ...this.#forks]) each.#quitting.abort(OVER);
+    for (const each of [this, ...this.#forks]) each.#quitting.abort(NO_LONGER_NEEDED);
     return this.#shutDown(new ConnectionError("Session ended: the client was closed."), null);
   }
 
@@ -403,7 +403,7 @@ export class Failover implements SessionEvents {
     if (entry === undefined || this.#state.name === "closed") return;
     this.#emitDisconnected(entry, error, true);
     const search = childController(this.#closing.signal);
-    this.#run(this.#resume(entry, search).finally(() => search.abort(OVER)));
+    this.#run(this.#resume(entry, search).finally(() => search.abort(NO_LONGER_NEEDED)));
   }
 
   onDraining(session: Session, closesInMs: number): void {
@@ -474,7 +474,7 @@ export class Failover implements SessionEvents {
       this.#failure = error;
       for (const waiter of this.#waiters) waiter.reject(error);
     } finally {
-      search.abort(OVER);
+      search.abort(NO_LONGER_NEEDED);
     }
   }
 
@@ -487,7 +487,7 @@ export class Failover implements SessionEvents {
       if (!(error instanceof ConnectionError)) throw error;
       void this.#shutDown(error, error);
     } finally {
-      search.abort(OVER);
+      search.abort(NO_LONGER_NEEDED);
     }
   }
 
@@ -678,7 +678,7 @@ export class Failover implements SessionEvents {
         throw signal.aborted ? signal.reason : fail(connectError(address, error));
       } finally {
         cancel();
-        controller.abort(OVER);
+        controller.abort(NO_LONGER_NEEDED);
       }
     })();
     this.#run(connecting.catch(() => {}));

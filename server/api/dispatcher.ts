@@ -111,6 +111,7 @@ export class Dispatcher {
     if (request.op === "lease") {
       const { keyGenerated: isKeyGenerated, idempotencyKey, attempt } = request;
       const requester = { access, client, forwarding, signal, key, idempotencyKey, isKeyGenerated };
+      // The command is fingerprinted and passed to the table, so it must not contain the keys.
       const command = {
         ...request,
         op: "acquire",
@@ -222,6 +223,7 @@ export class Dispatcher {
         const { after = "", limit } = command;
         const [pattern, mayRead] = [new NamePattern(command.name ?? "*"), visibleTo(caller.access)];
         const isVisible = (name: string) => pattern.matches(name) && mayRead(name);
+        // The longer of the two prefixes leaves fewer names to check.
         const prefix = pattern.prefix.startsWith(command.prefix) ? pattern.prefix : command.prefix;
         return store.list(session, request, { prefix, after, limit, isVisible });
       }

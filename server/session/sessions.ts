@@ -232,7 +232,7 @@ export class Sessions {
     const { id, client, access: { subject, account }, transport, graceMs, proxy, isJobsOnly } = fields;
     const sinceMs = this.clock.now();
     let secret: Secret | undefined;
-    // Nobody resumes a session of leases, so it gets a secret that is never revealed.
+    // Nobody resumes a session of leases. Sharing the decoy, which is never revealed, saves a hash per lease.
     if (graceMs > 0) secret = transport === "lease" ? this.#decoy : new Secret(this.#options.newSecret());
     const locks = this.store.table.openSession(id, client, sinceMs, {
       graceMs,

@@ -54,7 +54,7 @@ interface Call {
   readonly work: (link: Link) => Promise<unknown>;
   readonly result: PromiseWithResolvers<unknown>;
   readonly timeoutMs: number;
-  /** Infinity once the call has timed out. */
+  /** When the alarm must ring for this call, or Infinity once it has. */
   dueMs: number;
   hasTimedOut?: true;
   link: Link | undefined;
