@@ -29,10 +29,10 @@ const USAGE = `Usage: deno task failures [--store ${
 }]… [--filter REGEX] [--quick] [--save]`;
 
 /**
- * The trials mostly wait, so several stores share the machine. With more of them, starting their clients
- * starves the other trials for seconds, which then report those delays as pauses and lost locks.
+ * The hosts and clients of one store keep two cores busy at times. With fewer, the trials starve each other
+ * for seconds, and report those delays as pauses and lost locks.
  */
-const PARALLEL_STORES_MAX = navigator.hardwareConcurrency;
+const PARALLEL_STORES_MAX = Math.max(1, Math.floor(navigator.hardwareConcurrency / 2));
 
 const DEPLOY: Readonly<Record<Store, () => Promise<LabDeployment>>> = {
   "single": () => deployLocal({ hasStandby: false }),
@@ -150,6 +150,9 @@ if (missing.length > 0) {
   Deno.exit(69);
 }
 await buildDrivers();
+for (const store of stores) {
+  for (const trial of trialsOn(store, { areAlone: true })) await runOn(store, [trial]);
+}
 const waiting = stores.toSorted((one, other) => countShared(other) - countShared(one));
 await Promise.all(Array.from({ length: PARALLEL_STORES_MAX }, async () => {
   while (waiting.length > 0) {
@@ -157,9 +160,6 @@ await Promise.all(Array.from({ length: PARALLEL_STORES_MAX }, async () => {
     await runOn(store, trialsOn(store, { areAlone: false }));
   }
 }));
-for (const store of stores) {
-  for (const trial of trialsOn(store, { areAlone: true })) await runOn(store, [trial]);
-}
 
 for (const title of failures) console.log(`Failed: ${title}`);
 if (logDirectory) console.log(`The servers' logs are in ${logDirectory}.`);
