@@ -37,6 +37,11 @@ if [ "${1-}" != --first ] && [ "${1-}" != --second ]; then # ---- this machine
   log=${GUEST_LOG:-$work/kernel.log}
   # The guest runs in its own session, so its nice value must be set on its autogroup (sched(7)).
   start='echo $$ >"$0"; nice 2>/dev/null >/proc/self/autogroup; exec env "$@"'
+  # The kernel sometimes loses the signal of its one-shot timer, and then never sets the timer again. A spare
+  # signal restarts it. Before the boot, that signal would kill the kernel.
+  while sleep 0.2 && kill -0 $$; do
+    [ ! -e "$work/io/booted" ] || kill -ALRM "$(<"$work/pid")" || break
+  done </dev/null &>/dev/null &
   # The pipe keeps the guest from making our caller's descriptors non-blocking.
   (
     timeout -k 5 "${GUEST_TIMEOUT:-300}" setsid sh -c "$start" "$work/pid" $preload /usr/bin/linux.uml \
@@ -95,6 +100,7 @@ if [ "$1" = --first ]; then # ---- the guest, first process, on the read-only ro
 fi
 
 # ---- the guest, first process, on the overlay
+: >/guest/io/booted
 mount -t proc proc /proc
 mount -t sysfs sys /sys
 mkdir -p /dev/pts /dev/shm

@@ -106,7 +106,7 @@ async function bootGuest(lab: Lab, taps: readonly (Port & { readonly device: str
     await guest.status;
   });
   const run: Shell = async (script) => {
-    // A guest that has lost its timer interrupt still accepts connections, but never responds.
+    // A stuck guest may still accept connections.
     const signal = AbortSignal.timeout(SCRIPT_MS_MAX);
     const response = await fetch(`http://${host}:${SHELL_PORT}`, { method: "POST", body: script, signal });
     const output = await response.text();
