@@ -40,7 +40,8 @@ Deno.test("V8 still retains the deleted entries of a Map, but not those of a Chu
       gc({ type: "minor" });
       return Deno.memoryUsage().heapUsed - before;
     })));`;
-  const args = ["eval", "--v8-flags=--expose-gc", program];
+  // V8's background threads would change the heap's size by up to 500 KB.
+  const args = ["eval", "--v8-flags=--expose-gc,--single-threaded", program];
   const { stdout } = await new Deno.Command(Deno.execPath(), { args, stderr: "inherit" }).output();
   const [plainBytes, churnBytes] = JSON.parse(new TextDecoder().decode(stdout));
   ok(plainBytes > 500_000, `ChurnMap is no longer needed: a Map retained ${plainBytes} bytes`);
