@@ -24,6 +24,7 @@ import { changedSince, selectForChange } from "./runner/areas.ts";
 import { ALL_FILES, filesUnder, isEndToEnd, runsAlone, sourceOf, usesStoreHarness } from "./runner/files.ts";
 import { type Job, type JobResult, runJob } from "./runner/job.ts";
 import { Results } from "./runner/results.ts";
+import { splitIntoJobs } from "./runner/schedule.ts";
 import { SMOKE_TAG, uncoveredAreas } from "./support/smoke.ts";
 
 const STORES = ["lone", "directory-standby", "etcd-standby", "postgres-standby"];
@@ -91,14 +92,8 @@ const jobCount = Number(
   Deno.env.get("DENO_JOBS") ?? navigator.hardwareConcurrency + (allFiles.some(isEndToEnd) ? 1 : 4),
 );
 
-/** Splits a store's files into jobs. */
 function jobsOf({ store, files }: Job): Job[] {
-  // These tests wait for real timeouts, so they start first, while the other tests keep the CPUs busy.
-  const isSlow = (file: string) => file.startsWith("tests/unit/server/cluster/");
-  const merged = [...files.filter(isSlow), ...files.filter((file) => !isEndToEnd(file) && !isSlow(file))];
-  const partCount = Math.ceil(jobCount / stores.length);
-  const parts = Map.groupBy(merged, (_, index) => index % partCount).values();
-  return [...files.filter(isEndToEnd).map((file) => [file]), ...parts].map((files) => ({ store, files }));
+  return splitIntoJobs(files, Math.ceil(jobCount / stores.length)).map((files) => ({ store, files }));
 }
 
 async function startPostgres() {
@@ -110,7 +105,7 @@ async function startPostgres() {
 
 const isDefault = isShort && Deno.args.length === 1;
 console.log(
-  `Running ${allFiles.length} test files.${isDefault ? " This takes about a minute on two cores." : ""}`,
+  `Running ${allFiles.length} test files.${isDefault ? " This takes up to two minutes on two cores." : ""}`,
 );
 const folder = Deno.makeTempDirSync({ prefix: "distrilock-tests-" });
 const postgres = stores.includes("postgres-standby") ? await startPostgres() : undefined;
