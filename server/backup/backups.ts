@@ -144,20 +144,20 @@ export class Backups {
     store.raiseTokens(tokenFloor);
     // Otherwise a client could take a name before it is reserved, or before it has its value.
     store.isRestoringBackup = true;
-    using cleanup = new DisposableStack();
-    cleanup.defer(() => {
+    try {
+      await this.#reserve(unreserved, tokenFloor);
+      for (const [fileName, value] of backup.values) store.values.import(fileName, value);
+      for (const { name, record, pause, alert } of backup.jobs) {
+        // A job exists once it has a record, so an interrupted restore leaves no job without its pause.
+        records.writeNotes(name, { pause, alert });
+        records.write(record);
+      }
+      const pauseMs = upToDate ? 0 : backup.pauseMs ?? UNKNOWN_GRACE_MS;
+      store.recovery.begin({ cause: "restore", pauseMs, tokenFloor });
+    } finally {
       store.isRestoringBackup = false;
       if (!store.isClosed) this.#options.batch(() => store.table.retryAll(clock.now()));
-    });
-    await this.#reserve(unreserved, tokenFloor);
-    for (const [fileName, value] of backup.values) store.values.import(fileName, value);
-    for (const { name, record, pause, alert } of backup.jobs) {
-      // A job exists once it has a record, so an interrupted restore leaves no job without its pause.
-      records.writeNotes(name, { pause, alert });
-      records.write(record);
     }
-    const pauseMs = upToDate ? 0 : backup.pauseMs ?? UNKNOWN_GRACE_MS;
-    store.recovery.begin({ cause: "restore", pauseMs, tokenFloor });
   }
 
   /** Works in slices, because a stall of seconds would make a standby take over. */

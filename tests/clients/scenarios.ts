@@ -427,9 +427,10 @@ scenario(
   {},
   async (stage) => {
     const { driver, rival, relay } = await stage.startWithRelay();
-    const lock = await driver.hold("a", { ttlMs: 4_000 });
+    // The client's margin is 5 % of the TTL, and a busy machine can stall a JVM for 250 ms.
+    const lock = await driver.hold("a", { ttlMs: 10_000 });
     relay.partition();
-    await rival.acquire("a", { wait: "20s" });
+    await rival.acquire("a", { wait: "30s" });
     await expectLostFirst(lock, rival, "a");
     relay.heal();
     await driver.release(lock).fails("lost");

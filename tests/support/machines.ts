@@ -125,7 +125,7 @@ done
 if [ "$*" = "-y deno@${Deno.version.deno} task pack" ]; then
   [ ! -e dist/${TARBALL} ] || exit 0
   exec "${Deno.execPath()}" eval --quiet --config "${ROOT}deno.json" \\
-    'await (await import("${ROOT}tools/pack_server.ts")).packed("server", "dist")'
+    'await (await import("${ROOT}tests/support/packed.ts")).packed("server", "dist")'
 fi
 [ "$*" = "-y deno@${Deno.version.deno} task compile" ] || exit 1
 mkdir -p dist

@@ -24,6 +24,8 @@ Deno.test.beforeAll(async () => {
   const flags = ["--ignore-scripts", "--prefer-offline", "--no-audit", "--no-fund"];
   await run("npm", "install", ...flags, await packed("server", project.home));
   Deno.symlinkSync(`${packages}/vitest`, `${project.path}/node_modules/vitest`);
+  // esbuild keeps a worker open, which would count as a leak in a test.
+  append("suite.js", suiteForProcesses("suite.ts"));
   const guide = Deno.readTextFileSync(`${ROOT}docs/guides/testing.md`);
   for (const { text } of [...codeBlocks(guide, "js"), ...codeBlocks(guide, "python")]) {
     append(fileNameIn(text), text);
@@ -50,7 +52,6 @@ function run(program: string, ...args: string[]): Promise<string> {
 }
 
 Deno.test("the client suite passes against the test server, which patches no globals", async (test) => {
-  append("suite.js", suiteForProcesses("suite.ts"));
   const program = `
     import { deepEqual } from "node:assert/strict";
     import { runEmbeddedCases } from "./suite.js";
