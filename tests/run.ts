@@ -18,6 +18,7 @@
  *
  * @module
  */
+import { execFileSync } from "node:child_process";
 import { createHash } from "node:crypto";
 import { existsSync } from "node:fs";
 import { changedSince, selectForChange } from "./runner/areas.ts";
@@ -29,6 +30,7 @@ import { SMOKE_TAG, uncoveredAreas } from "./support/smoke.ts";
 
 const STORES = ["lone", "directory-standby", "etcd-standby", "postgres-standby"];
 const PROGRESS_INTERVAL_MS = 5_000;
+const PACKED_FILES_MIN = 10;
 const SLOWEST_COUNT = Number(Deno.env.get("TEST_SLOWEST") ?? 10);
 
 function exit(code: number, message: string): never {
@@ -103,13 +105,22 @@ async function startPostgres() {
     : await PostgresServer.create();
 }
 
+/** Returns the path of the npm package's program, which starts faster than the source. */
+async function unpackProgram(folder: string): Promise<string> {
+  const { packed } = await import("./support/packed.ts");
+  execFileSync("tar", ["xzf", await packed("server", folder, folder)], { cwd: folder });
+  return `${folder}/package/lib/main.js`;
+}
+
 const isDefault = isShort && Deno.args.length === 1;
 console.log(
   `Running ${allFiles.length} test files.${isDefault ? " This takes up to two minutes on two cores." : ""}`,
 );
 const folder = Deno.makeTempDirSync({ prefix: "distrilock-tests-" });
 const postgres = stores.includes("postgres-standby") ? await startPostgres() : undefined;
+const isPackingWorthwhile = !isSmoke && allFiles.filter(isEndToEnd).length >= PACKED_FILES_MIN;
 const env = {
+  TEST_PROGRAM: isPackingWorthwhile ? await unpackProgram(folder) : "",
   SHORT: isShort ? "1" : "0",
   TEST_POSTGRES_URL: postgres?.url ?? "",
   TEST_RUN_DIRECTORY: folder,

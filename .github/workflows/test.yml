@@ -24,7 +24,7 @@ defaults:
 jobs:
   linux:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 180
     # .ci/run installs its dependencies as root on Debian 12. The tests create namespaces and an NFS guest.
     container:
       image: node:20-bookworm

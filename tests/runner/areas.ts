@@ -29,7 +29,8 @@ const PACKAGES = clients("typescript/runtimes/");
 const SERVER = [...server(""), ...cluster("chaos leases two_daemons")];
 
 /** Tests that run what a page shows. Most read the page through one of these modules. */
-const READS_DOCS = /docs\/|README|\/(?:guides?|document_code|snippets)\.ts|"\.\/project\.ts"/;
+const READS_DOCS =
+  /[/"}]docs\/\S*(?:\.md|\$\{)|README|\/(?:guides?|document_code|snippets)\.ts|"\.\/project\.ts"/;
 
 /** A path belongs to the first area that matches. */
 export const AREAS: Readonly<Record<string, Area>> = {

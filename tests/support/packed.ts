@@ -10,8 +10,11 @@ import { packServer } from "../../tools/pack_server.ts";
 const PACK = { client: packClient, server: packServer };
 
 /** Puts a package's tarball into `directory`, and resolves to its path. */
-export async function packed(name: keyof typeof PACK, directory: string): Promise<string> {
-  const folder = Deno.env.get("TEST_RUN_DIRECTORY");
+export async function packed(
+  name: keyof typeof PACK,
+  directory: string,
+  folder: string | undefined = Deno.env.get("TEST_RUN_DIRECTORY"),
+): Promise<string> {
   if (!folder) return await PACK[name](directory);
   const shared = `${folder}/packed-${name}`;
   using guard = await Deno.open(`${shared}.lock`, { create: true, write: true });

@@ -4,8 +4,7 @@
  * @module
  */
 
-import { fileURLToPath } from "node:url";
-const MAIN = fileURLToPath(new URL("../../../server/main.ts", import.meta.url));
+import { MAIN } from "./program.ts";
 
 /** A running CLI process. */
 export interface Command extends AsyncDisposable {

@@ -6,6 +6,7 @@
  */
 import { ok } from "node:assert/strict";
 import { createHash } from "node:crypto";
+import { dirname } from "node:path";
 import { fileURLToPath } from "node:url";
 import { Libc } from "../../../ffi/libc.ts";
 import { type Clock, SYSTEM_CLOCK } from "../../../server/runtime/clock.ts";
@@ -21,10 +22,10 @@ import { eventually } from "../eventually.ts";
 import { FakeEtcd } from "../etcd/fake_etcd.ts";
 import { writeAccessKeys } from "./access_keys.ts";
 import { isOverride, readTestConfig, withLimit } from "./limits.ts";
+import { MAIN } from "./program.ts";
 import { DIE_WITH_PARENT } from "../tools.ts";
 import { freePorts } from "../ports.ts";
 
-const MAIN = fileURLToPath(new URL("../../../server/main.ts", import.meta.url));
 const MAIN_WITH_OVERRIDES = fileURLToPath(new URL("./limits.ts", import.meta.url));
 const PROGRAM = fileURLToPath(new URL("../../../", import.meta.url));
 const ANY_PORTS = ["--address", "127.0.0.1:0", "--http-address", "127.0.0.1:0"];
@@ -289,7 +290,7 @@ export function daemonPermissions(directory: string): string[] {
     `--allow-ffi=${libc.path}`,
     "--allow-net=127.0.0.1",
     // The daemon starts workers, which requires read access to their source.
-    `--allow-read=${directory},${PROGRAM}`,
+    `--allow-read=${directory},${PROGRAM},${dirname(MAIN)}`,
     `--allow-write=${directory}`,
   ];
 }
