@@ -20,9 +20,16 @@
  */
 import { execFileSync } from "node:child_process";
 import { createHash } from "node:crypto";
-import { existsSync } from "node:fs";
-import { changedSince, selectForChange } from "./runner/areas.ts";
-import { ALL_FILES, filesUnder, isEndToEnd, runsAlone, sourceOf, usesStoreHarness } from "./runner/files.ts";
+import { changedSince, isCommit, selectForChange } from "./runner/areas.ts";
+import {
+  ALL_FILES,
+  checksAllSources,
+  filesUnder,
+  isEndToEnd,
+  runsAlone,
+  sourceOf,
+  usesStoreHarness,
+} from "./runner/files.ts";
 import { type Job, type JobResult, runJob } from "./runner/job.ts";
 import { Results } from "./runner/results.ts";
 import { splitIntoJobs } from "./runner/schedule.ts";
@@ -57,7 +64,11 @@ for (const store of stores) {
 for (const path of paths) if (filesUnder(path).length === 0) exit(1, `No test files found in ${path}.`);
 
 const since = Deno.args.find((arg) => arg.startsWith("--since="))?.slice("--since=".length);
-const change = since === undefined ? undefined : selectForChange(changedSince(since));
+if (since !== undefined && paths.length > 0) exit(64, "Pass either --since or paths.");
+if (since !== undefined && !isCommit(since)) exit(64, `Invalid --since=${since}: expected a commit.`);
+const changed = since === undefined ? undefined : changedSince(since);
+if (changed?.length === 0) console.log(`No file differs from ${since}.`);
+const change = changed && selectForChange(changed);
 for (const reason of change?.reasons ?? []) console.log(`Testing ${reason}.`);
 
 function selectFiles(store: string): string[] {
@@ -85,7 +96,8 @@ function labelOf(file: string, store: string): string {
 }
 
 const selected = stores.map((store) => {
-  return { store, files: selectFiles(store).filter((file) => !results?.take(keyOf(file, store))) };
+  const isDue = (file: string) => checksAllSources(file) || !results?.take(keyOf(file, store));
+  return { store, files: selectFiles(store).filter(isDue) };
 });
 const allFiles = selected.flatMap(({ files }) => files);
 
@@ -93,6 +105,9 @@ const allFiles = selected.flatMap(({ files }) => files);
 const jobCount = Number(
   Deno.env.get("DENO_JOBS") ?? navigator.hardwareConcurrency + (allFiles.some(isEndToEnd) ? 1 : 4),
 );
+if (!(Number.isInteger(jobCount) && jobCount > 0)) {
+  exit(64, "Invalid DENO_JOBS: expected a positive integer.");
+}
 
 function jobsOf({ store, files }: Job): Job[] {
   return splitIntoJobs(files, Math.ceil(jobCount / stores.length)).map((files) => ({ store, files }));
@@ -126,7 +141,6 @@ const env = {
   TEST_RUN_DIRECTORY: folder,
   // The runner's own test starts another runner.
   TEST_RESULTS: "",
-  XDG_STATE_HOME: folder,
 };
 
 let [passedCount, printedMs] = [0, performance.now()];
@@ -174,9 +188,6 @@ if (isSmoke && paths.length === 0 && failures.length === 0) {
   for (const area of uncoveredAreas(all.flatMap(({ tags }) => tags))) {
     failures.push(`The test tagged ${SMOKE_TAG}${area}] is missing or was skipped.`);
   }
-}
-if (existsSync(`${folder}/distrilock`)) {
-  failures.push("A test used the default lock directory. Pass --directory to its daemon.");
 }
 Deno.removeSync(folder, { recursive: true });
 

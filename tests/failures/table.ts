@@ -389,6 +389,7 @@ const STORE_ROWS: readonly Row[] = [
       pauseMs: { min: ms - 1_500, max: ms + 4_000 },
       prepare: stallReplica,
       inject: (scene) => failOverDatabase(scene, ms),
+      quickStores: ms === 2_000 ? ["postgres"] : [],
     })),
   },
   {

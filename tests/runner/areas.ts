@@ -3,7 +3,8 @@
  *
  * @module
  */
-import { execFileSync } from "node:child_process";
+import { execFileSync, spawnSync } from "node:child_process";
+import { posix } from "node:path";
 import { ALL_FILES, isEndToEnd, ROOT, sourceOf } from "./files.ts";
 
 /** The start of each path that belongs to an area, and of each test file that a change there runs. */
@@ -47,6 +48,7 @@ export const AREAS: Readonly<Record<string, Area>> = {
     suites: [
       ...clients("typescript"),
       ...ALL_LIBRARIES,
+      ...cli("loss once"),
       ...server("tls failure_scenarios"),
       "tests/unit/client/",
     ],
@@ -57,12 +59,29 @@ export const AREAS: Readonly<Record<string, Area>> = {
     suites: [...cluster("postgres/"), ...server("tls_failures")],
   },
   "etcd": {
-    paths: ["server/store/etcd/", "server/cluster/etcd", "server/cluster/managed/"],
+    paths: [
+      "server/store/etcd/",
+      "server/cluster/etcd",
+      "server/cluster/managed/",
+      "server/cli/cluster.ts",
+      "server/config/managed_cluster.ts",
+    ],
     suites: [...cluster("etcd/"), ...server("tls_failures")],
   },
   "failover": {
     paths: ["server/store/kv/"],
-    suites: [...cluster("chaos postgres/ etcd/failover etcd/outage etcd/large_journal etcd/store_suite")],
+    suites: [
+      ...cluster("chaos postgres/"),
+      ...inFolder(
+        "tests/e2e/cluster/etcd/",
+        "failover frozen large_journal outage partition store_suite validity",
+      ),
+      ...inFolder("tests/unit/server/", "cluster/ store/"),
+    ],
+  },
+  "system calls": {
+    paths: ["ffi/"],
+    suites: ["tests/e2e/nfs/", ...server(""), ...cli("doctor"), "tests/unit/server/store/"],
   },
   "NFS": { paths: ["server/store/directory/nfs/"], suites: ["tests/e2e/nfs/"] },
   "cluster": {
@@ -70,14 +89,16 @@ export const AREAS: Readonly<Record<string, Area>> = {
     suites: [
       ...cluster("chaos copied descriptors differences leases next_release original refusal two_daemons"),
       ...cluster("etcd/failover etcd/partition postgres/failover"),
+      ...server("tls_failures"),
       "tests/unit/server/cluster/",
     ],
   },
   "store": {
-    paths: ["server/store/", "server/backup/", "ffi/"],
+    paths: ["server/store/", "server/backup/"],
     suites: [
       ...SERVER,
-      ...cluster("next_release"),
+      ...cluster("next_release etcd/large_journal etcd/store_suite postgres/store_suite"),
+      ...inFolder("tests/e2e/nfs/", "handover outages"),
       ...cli("backup recovery repair"),
       "tests/unit/server/store/",
     ],
@@ -96,7 +117,7 @@ export const AREAS: Readonly<Record<string, Area>> = {
     suites: [
       ...SERVER,
       ...cluster("original refusal"),
-      ...load("original"),
+      ...load("original tls_"),
       ...cli("access_key"),
       "tests/conformance/",
     ],
@@ -104,14 +125,19 @@ export const AREAS: Readonly<Record<string, Area>> = {
   "jobs": { paths: ["server/jobs/"], suites: [...cli("once job_year"), ...clients("jobs")] },
   "history": {
     paths: ["server/history/"],
-    suites: [...cli("history"), ...cluster("postgres/history"), "tests/e2e/web/"],
+    suites: [
+      ...cli("history"),
+      ...cluster("next_release postgres/compatibility postgres/history"),
+      "tests/e2e/web/",
+    ],
   },
   "monitoring": {
     paths: ["server/observe/"],
     suites: [
       ...server("audit observability secrets tracing"),
       ...cli("doctor"),
-      ...deploy("alerts"),
+      ...deploy("alerts deploy"),
+      "tests/unit/server/observe/",
       ...cluster("etcd/health etcd/host_monitor postgres/managed postgres/serve"),
     ],
   },
@@ -119,8 +145,8 @@ export const AREAS: Readonly<Record<string, Area>> = {
     paths: ["server/config/", "server/cli/"],
     suites: [
       ...cli("access_key default_ doctor home_paths repair terminal typed_input"),
-      ...server("containers environment secrets"),
-      ...deploy("init install_script setups systemd_notify variables"),
+      ...server("containers environment local_directory secrets"),
+      ...deploy("deploy helm init install_script setups systemd_notify variables"),
     ],
   },
   "deployment": { paths: ["deploy/", ".github/"], suites: [...deploy(""), "tests/e2e/lint/"] },
@@ -137,6 +163,10 @@ export const AREAS: Readonly<Record<string, Area>> = {
     suites: [],
   },
 };
+
+export function isCommit(name: string): boolean {
+  return spawnSync("git", ["rev-parse", "--verify", `${name}^{commit}`], { cwd: ROOT }).status === 0;
+}
 
 /** Returns the files that differ from a commit, including those that git does not track yet. */
 export function changedSince(commit: string): string[] {
@@ -161,10 +191,18 @@ export function selectForChange(paths: readonly string[]): { files: string[]; re
     for (const suite of suites) prefixes.add(suite);
     if (!reasons.has(name)) reasons.set(name, `${name}, because of ${path}`);
   }
+  // Nearly every test imports the client.
+  const modules = new Set(paths.filter((path) => path !== "client/mod.ts"));
+  const isSelected = (file: string) =>
+    startsWithAny(file, [...prefixes]) || importsOf(file).some((path) => modules.has(path));
   return {
-    files: ALL_FILES.filter((file) => startsWithAny(file, [...prefixes])),
+    files: ALL_FILES.filter(isSelected),
     reasons: [...reasons.values()],
   };
+}
+
+function importsOf(file: string): string[] {
+  return [...sourceOf(file).matchAll(/from "(\.[^"]+)"/g)].map(([, path]) => posix.join(file, "..", path!));
 }
 
 function startsWithAny(path: string, prefixes: readonly string[]): boolean {

@@ -31,6 +31,11 @@ export function runsAlone(file: string): boolean {
   return file.startsWith("tests/e2e/nfs/") || file.startsWith("tests/e2e/load/");
 }
 
+/** Whether a file is a static check, whose earlier result says nothing after any edit. */
+export function checksAllSources(file: string): boolean {
+  return file.startsWith("tests/tidy/") || file.startsWith("tests/e2e/lint/");
+}
+
 /** Whether a file builds every kind of store itself, so that `--store` would only repeat its tests. */
 export function usesStoreHarness(file: string): boolean {
   return sourceOf(file).includes("/store_harness.ts");

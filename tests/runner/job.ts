@@ -3,6 +3,7 @@
  *
  * @module
  */
+import { existsSync } from "node:fs";
 import { ROOT } from "./files.ts";
 import { type Outcome, readOutput } from "./output.ts";
 
@@ -45,20 +46,25 @@ export async function runJob({ files, store }: Job, options: JobOptions): Promis
     recordLocations(${JSON.stringify(locationsPath)});`,
   );
   const imports = ["./setup.js", ...files.map((file) => new URL(file, ROOT))];
-  Deno.writeTextFileSync(module, imports.map((url) => `import "${url}";\n`).join("") + DEADLINE);
+  // Deno reports success if a module exits with 0 while it is loading.
+  const markLoaded = `Deno.writeTextFileSync(${JSON.stringify(`${own}/loaded`)}, "");`;
+  Deno.writeTextFileSync(module, imports.map((url) => `import "${url}";\n`).join("") + markLoaded + DEADLINE);
   const startMs = performance.now();
   const child = new Deno.Command(Deno.execPath(), {
     // With --parallel, Deno prints each test's name and result as one line.
     args: ["test", "-A", "--no-check", "--parallel", ...flags, module],
     cwd: ROOT,
-    env: { ...env, TEST_STORE: store },
+    env: { ...env, TEST_STORE: store, XDG_STATE_HOME: own },
     stdout: "piped",
   }).spawn();
   const outcome = await readOutput(child.stdout, { ...options, locationsPath });
   const { success, code, signal } = await child.status;
-  const isUnexplained = !success && outcome.failures.length === 0;
-  const failures = isUnexplained
-    ? [`deno test has exited with ${signal ?? code} => ${files.join(", ")}`]
-    : outcome.failures;
+  const failures = [...outcome.failures];
+  if (failures.length === 0 && !(success && existsSync(`${own}/loaded`))) {
+    failures.push(`deno test has exited with ${signal ?? code} => ${files.join(", ")}`);
+  }
+  if (existsSync(`${own}/distrilock`)) {
+    failures.push(`A test used the default lock directory, so pass --directory => ${files.join(", ")}`);
+  }
   return { ...outcome, failures, ms: performance.now() - startMs };
 }

@@ -36,7 +36,8 @@ export class Results<T> {
   readonly #path: string;
   readonly #tree = currentTree();
   readonly #earlier: readonly Entry<T>[];
-  readonly #used = new Set<Entry<T>>();
+  /** The entries that this run relies on, by the key that was taken. */
+  readonly #used = new Map<string, Entry<T>>();
 
   constructor(path: string) {
     this.#path = path;
@@ -49,18 +50,18 @@ export class Results<T> {
   /** Whether `key` has already passed. If so, its result counts towards {@link kept}. */
   take(key: string): T | undefined {
     const entry = this.#earlier.findLast(({ keys }) => keys.includes(key));
-    if (entry) this.#used.add(entry);
+    if (entry) this.#used.set(key, entry);
     return entry?.result;
   }
 
   /** The earlier results that this run relies on. */
   get kept(): T[] {
-    return [...this.#used].map(({ result }) => result);
+    return [...new Set(this.#used.values())].map(({ result }) => result);
   }
 
   /** Whether a result that this run relies on comes from other code. */
   get hasEarlierTree(): boolean {
-    return [...this.#used].some(({ tree }) => tree !== this.#tree);
+    return this.#used.values().some(({ tree }) => tree !== this.#tree);
   }
 
   add(keys: readonly string[], result: T): void {
@@ -69,8 +70,8 @@ export class Results<T> {
 
   /** Returns lines that say what was not run again, and on which tree it has passed. */
   describeKept(nameOf: (key: string) => string = (key) => key): string[] {
-    return [...Map.groupBy(this.#used, ({ tree }) => tree)].flatMap(([tree, entries]) => {
-      const names = entries.flatMap(({ keys }) => keys).map(nameOf);
+    return [...Map.groupBy(this.#used, ([, { tree }]) => tree)].flatMap(([tree, entries]) => {
+      const names = entries.map(([key]) => nameOf(key));
       if (tree === this.#tree) return `Not run again: ${names.length} that have passed on this tree.`;
       return [
         `Not run again: ${names.length} that have passed on the earlier tree ${tree}:`,

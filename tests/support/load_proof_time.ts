@@ -13,26 +13,32 @@ const GAP_MS_MAX = 20;
 
 /** Returns this thread's CPU time for `work`. Use it if no call can be counted, as in a regex. */
 export function cpuMsOf(work: () => unknown): number {
-  const before = threadCpuUsage();
+  const beforeMs = threadCpuMs();
   work();
-  const { user, system } = threadCpuUsage(before);
+  return threadCpuMs() - beforeMs;
+}
+
+function threadCpuMs(): number {
+  const { user, system } = threadCpuUsage();
   return (user + system) / 1_000;
 }
 
 /**
  * A clock that follows real time, but skips the stalls of this process. Give it to the daemons, and measure
  * with it. Unlike `steppingClock`, it keeps pace with real time on an idle machine, so bounds stay tight.
+ * A stall counts while this thread computes, but not while it blocks in a system call.
  */
 export class UnstalledClock implements Clock, Disposable {
   readonly #startWallMs = Date.now();
   readonly #timer = setInterval(() => this.now(), TICK_MS);
   #readMs = performance.now();
+  #cpuMs = threadCpuMs();
   #nowMs = 0;
 
   now(): number {
-    const realMs = performance.now();
-    this.#nowMs += Math.min(realMs - this.#readMs, GAP_MS_MAX);
-    this.#readMs = realMs;
+    const [realMs, cpuMs] = [performance.now(), threadCpuMs()];
+    this.#nowMs += Math.min(realMs - this.#readMs, Math.max(GAP_MS_MAX, cpuMs - this.#cpuMs));
+    [this.#readMs, this.#cpuMs] = [realMs, cpuMs];
     return this.#nowMs;
   }
 

@@ -92,3 +92,29 @@ Deno.test("a continued run leaves out what has passed, unless its file has chang
     /passed on the earlier tree \w{12}:\n {2}tests\/e2e\/a_test\.ts\n\nok \| 3 passed \| 0 failed/,
   );
 });
+
+Deno.test("a continued run repeats the static checks, and a test that used the default directory", async () => {
+  using project = openProject({
+    ".gitignore": "dist",
+    "tests/e2e/a_test.ts":
+      `Deno.test("strays", () => Deno.mkdirSync(Deno.env.get("XDG_STATE_HOME") + "/distrilock"));`,
+  });
+  Deno.mkdirSync(`${project.path}/tests/tidy`);
+  project.write("tests/tidy/a_test.ts", `Deno.test("checks", () => {});`);
+  execFileSync("git", ["init", "--quiet"], { cwd: project.path });
+  for (const _ of ["first", "continued"]) {
+    const { code, output } = await project.run(["--reporter=pretty"], {
+      TEST_RESULTS: `${project.path}/dist/results`,
+    });
+    equal(code, 1);
+    match(output, /^checks \.\.\. ok/m);
+    match(output, /default lock directory.* => tests\/e2e\/a_test\.ts/);
+  }
+});
+
+Deno.test("the runner does not pass without running the tests", async () => {
+  using project = openProject({ "tests/a_test.ts": "Deno.exit(0);" });
+  equal((await project.run()).code, 1);
+  equal((await project.run([], { DENO_JOBS: "" })).code, 64);
+  equal((await project.run(["--since=unknown"])).code, 64);
+});
