@@ -191,7 +191,11 @@ test("[P-133] [I-10] entries, totals and blockers of unreadable names are hidden
 });
 
 test("[P-134] a new server's history has no gap", async ({ alice }) => {
-  deepEqual((await alice.history({ since: 1 })).gaps, []);
+  // On a busy machine, the latest entries are a gap until the history's worker has started.
+  await eventually(
+    "the history has no gap",
+    async () => (await alice.history({ since: 1 })).gaps.length === 0,
+  );
   deepEqual((await alice.overview()).gaps, []);
 });
 

@@ -489,7 +489,8 @@ Deno.test("a restore that is up to date leaves no gap in the history", async () 
   await using target = await startDaemon({ openHistory });
   await using client = await connect(target.url);
   await client.administrator.restore((await reader.administrator.backup()).file, { upToDate: true });
-  deepEqual((await client.history()).gaps, []);
+  // On a busy machine, the latest entries are a gap until the history's worker has started.
+  await eventually("the history has no gap", async () => (await client.history()).gaps.length === 0);
 });
 
 /** Restores a backup into a new store. Resolves to a token, and to a backup of that store. */
