@@ -11,14 +11,21 @@ import { simulate, storeOf } from "./simulation.ts";
 
 const USAGE = `Usage: deno task sim [--seed N] [--duration 30m] [--store ${
   STORES.join("|")
-}] [--trace] [--fail-fast]`;
+}] [--half odd|even] [--trace] [--fail-fast]`;
 const TAIL_LINES = 40;
 
 function readOptions() {
   const [string, boolean] = [{ type: "string" }, { type: "boolean" }] as const;
   try {
-    const options = { seed: string, duration: string, store: string, trace: boolean, "fail-fast": boolean };
-    const { values, values: { seed = "0", duration = "1s", store } } = parseArgs({
+    const options = {
+      seed: string,
+      duration: string,
+      store: string,
+      half: string,
+      trace: boolean,
+      "fail-fast": boolean,
+    };
+    const { values, values: { seed = "0", duration = "1s", store, half } } = parseArgs({
       args: Deno.args,
       options,
     });
@@ -26,6 +33,7 @@ function readOptions() {
     if (!/^\d{1,10}$/.test(seed)) throw new Error(`Invalid --seed "${seed}".`);
     if (typeof ms !== "number" || !(ms > 0)) throw new Error(`Invalid --duration "${duration}".`);
     if (store && !STORES.some((kind) => kind === store)) throw new Error(`Invalid --store "${store}".`);
+    if (half && half !== "odd" && half !== "even") throw new Error(`Invalid --half "${half}".`);
     return { ...values, ms };
   } catch (error) {
     console.error(`${(error as Error).message}\n${USAGE}`);
@@ -49,6 +57,7 @@ function* seeds(): Generator<number> {
 let [passed, failed, forgotten] = [0, 0, 0];
 for (const seed of seeds()) {
   if (!isSingle && options.store && storeOf(seed) !== options.store) continue;
+  if (!isSingle && options.half && options.half !== (seed % 2 === 1 ? "odd" : "even")) continue;
   const { failure, trace, hash, forgottenReleases } = await simulate(seed);
   forgotten += forgottenReleases;
   if (options.trace) console.log(trace.join("\n"));
