@@ -37,6 +37,7 @@ import { SMOKE_TAG, uncoveredAreas } from "./support/smoke.ts";
 
 const STORES = ["lone", "directory-standby", "etcd-standby", "postgres-standby"];
 const PROGRESS_INTERVAL_MS = 5_000;
+/** With fewer end-to-end files, packing the server takes longer than its faster starts save. */
 const PACKED_FILES_MIN = 10;
 const SLOWEST_COUNT = Number(Deno.env.get("TEST_SLOWEST") ?? 10);
 
@@ -129,7 +130,7 @@ async function unpackProgram(folder: string): Promise<string> {
 
 const isDefault = isShort && Deno.args.length === 1;
 console.log(
-  `Running ${allFiles.length} test files.${isDefault ? " This takes up to two minutes on two cores." : ""}`,
+  `Running ${allFiles.length} test files.${isDefault ? " This takes about two minutes on two cores." : ""}`,
 );
 const folder = Deno.makeTempDirSync({ prefix: "distrilock-tests-" });
 const postgres = stores.includes("postgres-standby") ? await startPostgres() : undefined;

@@ -6,7 +6,7 @@
 import { isEndToEnd } from "./files.ts";
 
 /** The rough seconds of the slowest files, as a run lists them. A wrong figure only makes a run longer. */
-export const SLOW_FILES: Readonly<Record<string, number>> = {
+const SLOW_FILES: Readonly<Record<string, number>> = {
   "tests/clients/go_test.ts": 240,
   "tests/clients/java_library_test.ts": 410,
   "tests/clients/java_test.ts": 300,

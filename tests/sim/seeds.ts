@@ -16,5 +16,5 @@ const REGRESSIONS: readonly number[] = [
   989_080_836, // A program had a lock file during part of a restore, and later holders were revoked for it.
 ];
 
-/** About one minute of CPU time. */
+/** A few minutes of CPU time. */
 export const FIXED_SEEDS = [...new Set([...REGRESSIONS, ...Array(130).keys()])];

@@ -9,7 +9,7 @@ import { packServer } from "../../tools/pack_server.ts";
 
 const PACK = { client: packClient, server: packServer };
 
-/** Puts a package's tarball into `directory`, and resolves to its path. */
+/** Puts a package's tarball into `directory`, and resolves to its path. `folder` caches it for the run. */
 export async function packed(
   name: keyof typeof PACK,
   directory: string,
