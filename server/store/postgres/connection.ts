@@ -99,11 +99,15 @@ export class Connection {
       this.#ending.abort(fault);
       throw fault;
     }
-    const [row] = await this.query<ServerRow>(DESCRIBE_SERVER).catch((error) => this.#identify(error));
+    const server = await this.describe().catch((error) => this.#identify(error));
     // Behind a pooler, the next call may reach a backend that lacks our prepared statements. A pooler gives
     // itself away by announcing a process id of its own.
-    if (row!.pid === this.#client.processID) this.#prepared = new Map();
-    return row!;
+    if (server.pid === this.#client.processID) this.#prepared = new Map();
+    return server;
+  }
+
+  async describe(): Promise<ServerRow> {
+    return (await this.query<ServerRow>(DESCRIBE_SERVER))[0]!;
   }
 
   /** Rejects with a clearer fault than `cause` if the server is not PostgreSQL. */

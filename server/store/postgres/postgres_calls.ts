@@ -88,7 +88,11 @@ export class PostgresCalls implements KvCalls, Disposable {
       otherAddresses: () => primary.otherAddresses(),
       hasReplica: () => this.#call(options.callMs, hasReplica),
       survey: (surveyOptions, visit) =>
-        primary.survey(surveyOptions, (link) => visit(visitorOf(link, table, options.callMs))),
+        primary.survey(
+          surveyOptions,
+          () => this.#call(options.callMs, ({ connection }) => connection.describe()),
+          (link) => visit(visitorOf(link, table, options.callMs)),
+        ),
       leave: () => primary.leave(),
     };
   }

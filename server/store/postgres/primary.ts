@@ -6,7 +6,7 @@
  */
 import { setTimeout as sleep } from "node:timers/promises";
 import { within } from "../../runtime/within.ts";
-import { type FaultReason, KvFault, type SurveyOptions } from "../kv/calls.ts";
+import { type FaultReason, KvFault, orFault, type SurveyOptions } from "../kv/calls.ts";
 import { Connection, type ConnectionOptions, sqlStateOf } from "./connection.ts";
 import type { Denials } from "./denials.ts";
 import { addressText, hostText, isLocal, type PostgresHost, serversOf } from "./socket.ts";
@@ -211,32 +211,52 @@ export class Primary {
     )).flat();
   }
 
-  /** See `DatabaseServers.survey`. `visit` must close its link if it takes too long. */
+  /**
+   * See `DatabaseServers.survey`. `readOwn` describes the server of the current link. `visit` must close its
+   * link if it takes too long.
+   */
   async survey<T>(
     { timeoutMs, includesCurrent }: SurveyOptions,
+    readOwn: () => Promise<ServerRow>,
     visit: (link: Link) => Promise<T>,
   ): Promise<Map<string, T | "silent">> {
-    const own = this.#last ?? await this.connect();
+    const ownAddress = addressText((this.#last ?? await this.connect()).connection.server);
     const results = new Map<string, T | "silent">();
+    let ownFault: KvFault | undefined;
     const examine = async (server: PostgresHost) => {
+      const address = addressText(server);
       const link = await this.#open(server, (connection) => this.#logInToPrimary(connection), timeoutMs)
-        .catch((error) => void (isRefusal(error) || results.set(addressText(server), "silent")));
+        .catch((error) => void (isRefusal(error) || results.set(address, "silent")));
       if (!link) return;
       this.#opening.add(link.connection);
       try {
-        if (link.server.started === own.server.started) return void this.#aliases.add(addressText(server));
-        this.#aliases.delete(addressText(server));
-        results.set(addressText(server), await visit(link));
+        const own = await orFault(readOwn);
+        if (own instanceof KvFault) ownFault = own;
+        else if (await this.#leadsTo(link, own)) return void this.#aliases.add(address);
+        else this.#aliases.delete(address);
+        results.set(address, await visit(link));
+      } catch (error) {
+        if (!isRefusal(error)) results.set(address, "silent");
       } finally {
         this.#opening.delete(link.connection);
         link.connection.close();
       }
     };
-    const isOther = (server: PostgresHost) => addressText(server) !== addressText(own.connection.server);
+    const servers = await this.#servers(timeoutMs);
     await Promise.all(
-      (await this.#servers(timeoutMs)).filter((server) => includesCurrent || isOther(server)).map(examine),
+      servers.filter((server) => includesCurrent || addressText(server) !== ownAddress).map(examine),
     );
+    // The visits may still have found a later timeline, but any of those servers may be this daemon's own.
+    if (ownFault) throw ownFault;
     return results;
+  }
+
+  /** Whether `link` leads to `server`, which was described after the login, and may have restarted since. */
+  async #leadsTo({ connection, server: atLogin }: Link, { started }: ServerRow): Promise<boolean> {
+    if (atLogin.started === started || connection.isDirect) return atLogin.started === started;
+    const timeoutMs = this.#options.connectTimeoutMs;
+    const timer = setTimeout(() => connection.close(`no response within ${timeoutMs} ms`), timeoutMs);
+    return (await connection.describe().finally(() => clearTimeout(timer))).started === started;
   }
 
   /** Closes the current link, and prefers any other writable server for the next one. */

@@ -256,7 +256,10 @@ export interface ServerRow {
   readonly has_fsync: boolean;
   readonly is_aurora: boolean;
   readonly version_number: number;
-  /** The same for two addresses that lead to one server, such as two poolers. */
+  /**
+   * The same for two addresses that lead to one server, such as two poolers. A connection to a pooler outlives
+   * a restart of the server, and so must read it again before each comparison.
+   */
   readonly started: string;
   readonly pid: number;
 }
@@ -275,9 +278,15 @@ export const READ_VERSION = "select version()";
 /** Fails on a service that does not show its timeline. */
 export const PROBE_TIMELINE = "select pg_walfile_name(pg_current_wal_lsn())";
 
-/** An ordinary role sees a row for each replica, although without its details. */
-export const LIST_REPLICAS =
-  "select from pg_stat_replication where application_name not in ('pg_basebackup', 'pg_receivewal')";
+/**
+ * Lists the replicas that could be promoted. An ordinary role sees a row for each WAL sender, although without
+ * its details. A logical sender, as for Debezium, belongs to a database. The names are those of backup tools,
+ * and of Neon's storage.
+ */
+export const LIST_REPLICAS = `
+select from pg_stat_replication sender join pg_stat_activity using (pid)
+where datid is null and sender.application_name not in
+  ('pg_basebackup', 'pg_receivewal', 'barman_streaming_backup', 'barman_receive_wal', 'walproposer')`;
 
 export interface BlockerRow {
   readonly pid: number;

@@ -12,17 +12,24 @@ import {
   PASSWORD,
   type PostgresServer,
   ROLE,
+  runSql,
   unprivileged,
   urlOf,
 } from "./server.ts";
 
 export const PGBOUNCER = findProgram("pgbouncer", ["/usr/sbin"]);
 
+export interface PgBouncer extends AsyncDisposable {
+  readonly host: string;
+  readonly port: number;
+  readonly url: string;
+  /** Runs `work` while the pooler keeps its clients waiting, and has no connection to the server. */
+  whilePaused(work: () => Promise<unknown>): Promise<void>;
+}
+
 /** Starts a pooler that sends consecutive transactions to different backends. */
-export async function startPgBouncer(
-  server: PostgresServer,
-): Promise<AsyncDisposable & { readonly host: string; readonly port: number; readonly url: string }> {
-  const address = { host: "127.0.0.1", port: freePorts(1)[0]! };
+export async function startPgBouncer(server: PostgresServer, port = freePorts(1)[0]!): Promise<PgBouncer> {
+  const address = { host: "127.0.0.1", port };
   const write = (name: string, text: string) => {
     Deno.writeTextFileSync(`${server.directory}/${name}`, text);
     return giveToServer(`${server.directory}/${name}`);
@@ -36,6 +43,7 @@ export async function startPgBouncer(
     "unix_socket_dir =",
     "auth_type = scram-sha-256",
     `auth_file = ${write("users.txt", `"${ROLE}" "${PASSWORD}"\n`)}`,
+    `admin_users = ${ROLE}`,
     "pool_mode = transaction",
     sectionOf("reference/postgres", "PgBouncer").match(/server_login_retry = \d+/)![0],
     "min_pool_size = 3",
@@ -43,5 +51,12 @@ export async function startPgBouncer(
   ];
   const [program, ...args] = unprivileged([PGBOUNCER!, write(`${address.port}.ini`, lines.join("\n"))]);
   const process = await startServer(program, args, { ready: /process up/, signal: "SIGKILL" });
-  return { ...process, ...address, url: urlOf([address]) };
+  const url = urlOf([address]);
+  const command = (text: string) => runSql(url.replace(/[^/]*$/, "pgbouncer"), text);
+  const whilePaused = async (work: () => Promise<unknown>) => {
+    await command("PAUSE");
+    await work();
+    await command("RESUME");
+  };
+  return { ...process, ...address, url, whilePaused };
 }

@@ -3,6 +3,7 @@ import { deepEqual, equal, notEqual, ok, rejects } from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { once } from "node:events";
 import { type AddressInfo, createServer } from "node:net";
+import { dirname } from "node:path";
 import postgres from "postgres";
 import { get, identityOf, type KvCalls, orFault, put } from "../../../../server/store/kv/calls.ts";
 import { checkSolePrimary } from "../../../../server/store/kv/rivals.ts";
@@ -15,6 +16,7 @@ import { PGBOUNCER, startPgBouncer } from "../../../support/postgres/pgbouncer.t
 import {
   DATABASE,
   NO_POSTGRES,
+  POSTGRES,
   PostgresServer,
   ROLE,
   runSql,
@@ -237,3 +239,26 @@ Deno.test(
     await once(server.close(), "close");
   },
 );
+
+Deno.test("only a replica that could be promoted counts as one", { ignore }, async () => {
+  await using server = await PostgresServer.create({ wal_level: "logical" });
+  using calls = openCalls(server.url);
+  const source = `host=${server.host} port=${server.port} user=postgres`;
+  await server.query("select pg_create_logical_replication_slot('changes', 'test_decoding')", "postgres");
+  const stream = (...args: string[]) => {
+    const [name, ...rest] = args;
+    const child = new Deno.Command(`${dirname(POSTGRES!)}/${name}`, { args: rest, stdout: "null" }).spawn();
+    return { [Symbol.asyncDispose]: async () => (child.kill("SIGKILL"), void await child.status) };
+  };
+  const logical = `${source} host=${server.directory} dbname=postgres application_name=debezium`;
+  await using _logical = stream("pg_recvlogical", "-d", logical, "--slot=changes", "--start", "-f", "-");
+  const archive = Deno.makeTempDirSync({ dir: server.directory });
+  await using _neon = stream("pg_receivewal", "-d", `${source} application_name=walproposer`, "-D", archive);
+  const streaming = "select from pg_stat_replication where state = 'streaming'";
+  await eventually("both stream", async () => (await server.query(streaming)).length === 2);
+  equal(await calls.servers.hasReplica(), false);
+
+  await using replica = new PostgresServer();
+  await replica.follow(server);
+  await eventually("the replica counts", () => calls.servers.hasReplica());
+});
