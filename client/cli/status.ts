@@ -102,7 +102,7 @@ function memberTables(health: Health, options: TableOptions): string[] {
 }
 
 function postgresTable(primary: PostgresHealth, options: TableOptions): string {
-  const { lossless, failover, failoverMax } = primary;
+  const { lossless, reason, failover, failoverMax } = primary;
   const limited = failoverMax === undefined ? "ends locks" : `keeps locks up to ${failoverMax / 1_000} s`;
   const row = {
     POSTGRES: primary.name,
@@ -113,7 +113,8 @@ function postgresTable(primary: PostgresHealth, options: TableOptions): string {
     TABLE: megabytes(primary.tableBytes),
   };
   const columns = ["POSTGRES", "VERSION", "TIMELINE", "SYNCHRONOUS", "FAILOVER", "TABLE"] as const;
-  return table(columns, [row], options) + (failover === undefined ? "" : `${failover}\n`);
+  const sentences = [reason && `The active server has taken over because ${reason}.`, failover];
+  return table(columns, [row], options) + sentences.map((text) => text ? `${text}\n` : "").join("");
 }
 
 function megabytes(bytes: number): string {

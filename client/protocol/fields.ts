@@ -644,6 +644,8 @@ export interface PostgresHealth {
   readonly synchronous: boolean;
   /** Whether the active server has `--postgres-lossless-failover`, so that a failover keeps all locks. */
   readonly lossless: boolean;
+  /** Why the active server is active, such as the outcome of a failover. A clause that follows "because". */
+  readonly reason?: string | undefined;
   /** What the next failover will cost, and why. */
   readonly failover?: string | undefined;
   /** Without `lossless`, the longest failover that keeps the locks, in milliseconds. Absent if none does. */

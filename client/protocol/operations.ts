@@ -818,6 +818,7 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     timeline: "count?",
     synchronous: "flag",
     lossless: "flag",
+    reason: "text?",
     failover: "text?",
     failoverMax: "count?",
     tableBytes: "count",

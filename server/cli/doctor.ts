@@ -21,7 +21,7 @@ import { configOptions } from "../config/options.ts";
 import { checkDirectory, type SecondProcessResult } from "../observe/checks/directory.ts";
 import { type Finding, formatReport, worstOf } from "../observe/checks/finding.ts";
 import { checkContents } from "../observe/checks/local.ts";
-import { KvFault } from "../store/kv/calls.ts";
+import { KvFault } from "../store/kv/driver.ts";
 import { isKvDamaged } from "../store/kv/repair.ts";
 import { SharingError } from "../store/directory/errors.ts";
 import { checkServers } from "./doctor_servers.ts";
@@ -55,8 +55,7 @@ export async function runDoctor(
 async function examineDatabase(database: Database, config: Config): Promise<readonly Finding[]> {
   const { findings, isEmpty } = await database.examine(config);
   if (isEmpty || worstOf(findings) === "fail") return findings;
-  const isDamaged = () =>
-    database.withJournal(config, (calls, keys) => isKvDamaged(calls, keys, SYSTEM_CLOCK));
+  const isDamaged = () => database.withJournal(config, (driver) => isKvDamaged(driver, SYSTEM_CLOCK));
   return [...findings, ...await checkJournal(isDamaged)];
 }
 

@@ -52,7 +52,7 @@ async function repairDatabase(
 ): Promise<string | undefined> {
   const repaired = await database.withJournal(
     config,
-    (calls, keys) => repairKv(calls, keys, SYSTEM_CLOCK, options),
+    (driver) => repairKv(driver, SYSTEM_CLOCK, options),
     { mayCreate: options.tokensAbove !== undefined || options.cause !== undefined },
   );
   return repaired && describeRepair(`the journal in ${database.name}`, repaired);

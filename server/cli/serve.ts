@@ -42,7 +42,7 @@ import { Member, Peers } from "../cluster/managed/member.ts";
 import { type Audit, AuditFile, auditInLog } from "../observe/audit.ts";
 import { fetchSecretUrl, loadTracing, type Tracing } from "../observe/tracing.ts";
 import { AccessKeysFileError } from "../auth/access_keys.ts";
-import { KvFault } from "../store/kv/calls.ts";
+import { KvFault } from "../store/kv/driver.ts";
 import { EarlierFormatError, JournalError } from "../store/journal/format.ts";
 import { DirectoryError } from "../store/directory/errors.ts";
 import { processConfig, readEnvironment } from "./process_config.ts";

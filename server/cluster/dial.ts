@@ -9,8 +9,8 @@ import { closeQuietly, mayUseUnixSocket, type Socket, unixSocket } from "../net/
 import { TlsSocket } from "../net/tls_socket.ts";
 import { within } from "../runtime/within.ts";
 import type { ActiveDaemon } from "../store/election.ts";
-import type { PeerReport } from "../store/kv/peer_report.ts";
-import type { Exchange } from "../store/kv/peers.ts";
+import type { PeerReport } from "../store/kv/failover/peers.ts";
+import type { Exchange } from "../store/kv/messenger.ts";
 import { type Hello, MessageReader, writeJson } from "./wire.ts";
 
 /** The time for connecting, and again for the response. */

@@ -8,6 +8,7 @@ import { checkAccess, checkMembers } from "../observe/checks/etcd.ts";
 import { EtcdProbe } from "../observe/etcd_probe.ts";
 import { PROBE_TIMEOUT_MS } from "../observe/health_monitor.ts";
 import type { ServiceContext } from "../service.ts";
+import { EtcdDriver } from "../store/etcd/etcd_driver.ts";
 import { GrpcMembership } from "../store/etcd/grpc_calls.ts";
 import { lookUpMembers } from "../store/etcd/member_socket.ts";
 import { etcdKeys } from "../store/etcd/traits.ts";
@@ -33,8 +34,7 @@ async function join(context: ServiceContext): Promise<ClusterNode> {
   return await joinThrough(
     { ...context, ...managed, certificateExpires },
     {
-      calls,
-      keys,
+      driver: new EtcdDriver(calls, keys),
       peer: peerAddressOf(config),
       isEncrypted: calls.options.endpoints.some((url) => url.startsWith("https:")),
       monitor,

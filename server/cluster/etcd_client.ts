@@ -8,10 +8,10 @@ import { checkTlsRuntime } from "../../client/typescript/transport/tls.ts";
 import type { Log } from "../runtime/log.ts";
 import { TlsFilesError } from "../runtime/system_error.ts";
 import type { Config } from "../config/config.ts";
-import { KvFault } from "../store/kv/calls.ts";
+import { KvFault } from "../store/kv/driver.ts";
 import { type ClusterOptions, GrpcCalls } from "../store/etcd/grpc_calls.ts";
 import { etcdKeys } from "../store/etcd/traits.ts";
-import type { Keys } from "../store/kv/keys.ts";
+import { EtcdDriver } from "../store/etcd/etcd_driver.ts";
 import { lookUpMembers, type TlsCredentials } from "../store/etcd/member_socket.ts";
 import { CredentialFiles } from "./credential_files.ts";
 
@@ -28,7 +28,7 @@ export function openCluster(config: Config, callMs: number, log?: Log): GrpcCall
 /** Runs an operator's command against the configured cluster. */
 export async function withEtcd<T>(
   config: Config,
-  work: (calls: GrpcCalls, keys: Keys) => Promise<T>,
+  work: (driver: EtcdDriver) => Promise<T>,
 ): Promise<T> {
   const calls = openCluster(config, config.limits.storeCallMs);
   const keys = etcdKeys(config.etcdPrefix);
@@ -38,7 +38,7 @@ export async function withEtcd<T>(
     await calls.list({ key: keys.head, end: `${keys.head}\0`, limit: 1 }).catch((error) => {
       throw error instanceof KvFault && error.ambiguous ? unreachable(config, error) : error;
     });
-    return await work(calls, keys);
+    return await work(new EtcdDriver(calls, keys));
   } finally {
     calls.close();
   }

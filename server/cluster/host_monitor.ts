@@ -17,7 +17,7 @@ import {
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
 import { isRefused } from "../runtime/system_error.ts";
-import { KvFault } from "../store/kv/calls.ts";
+import { KvFault } from "../store/kv/driver.ts";
 import { type ClusterOptions, GrpcCalls } from "../store/etcd/grpc_calls.ts";
 import { type MemberMetrics, readMemberMetrics } from "../store/etcd/member_metrics.ts";
 

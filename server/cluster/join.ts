@@ -6,9 +6,8 @@
 import type { Config } from "../config/config.ts";
 import type { Finding } from "../observe/checks/finding.ts";
 import type { ServiceContext } from "../service.ts";
-import type { KvCalls } from "../store/kv/calls.ts";
+import type { KvDriver } from "../store/kv/driver.ts";
 import { KvElection, type KvElectionOptions } from "../store/kv/election.ts";
-import type { Keys } from "../store/kv/keys.ts";
 import { newDaemonId } from "../store/election.ts";
 import { exchangeReports } from "./dial.ts";
 import type { HostMonitor } from "./host_monitor.ts";
@@ -27,14 +26,14 @@ export interface Database {
    */
   withJournal<T>(
     config: Config,
-    work: (calls: KvCalls, keys: Keys) => Promise<T>,
+    work: (driver: KvDriver) => Promise<T>,
     options?: { readonly mayCreate: boolean },
   ): Promise<T>;
 }
 
 /** A daemon's connection to its database, which the node closes when it stops. */
 export interface DatabaseConnection
-  extends Pick<KvElectionOptions, "calls" | "keys" | "sizes">, Pick<NodeOptions, "peer" | "readDatabase"> {
+  extends Pick<KvElectionOptions, "driver" | "sizes">, Pick<NodeOptions, "peer" | "readDatabase"> {
   /** If it is, the traffic between the daemons is encrypted too. */
   readonly isEncrypted: boolean;
   readonly monitor?: Pick<HostMonitor, keyof HostMonitor> | undefined;
@@ -56,6 +55,6 @@ export async function joinThrough(
   const peers = { daemon: id, name: context.serverName, exchange: exchangeReports };
   const election = new KvElection({ ...connection, ...peers, clock, limits, log, stepDownMs, roundTripMs });
   for (const resource of [...resources, monitor]) election.resources.use(resource);
-  const readAll = readDatabase && (async () => ({ ...await readDatabase(), rival: election.rival }));
+  const readAll = readDatabase && (async () => ({ ...await readDatabase(), ...election.status }));
   return await ClusterNode.start(context, { election, id, peer, tls, monitor, readDatabase: readAll });
 }

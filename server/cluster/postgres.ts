@@ -11,11 +11,10 @@ import { assert } from "../runtime/assert.ts";
 import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
 import { TlsFilesError } from "../runtime/system_error.ts";
 import type { ServiceContext } from "../service.ts";
-import { type FaultReason, get, KvFault, orFault } from "../store/kv/calls.ts";
+import { type FaultReason, KvFault, orFault } from "../store/kv/driver.ts";
 import { Denials } from "../store/postgres/denials.ts";
 import { PostgresHistoryTable } from "../store/postgres/history_table.ts";
 import { PostgresCalls, type PostgresOptions } from "../store/postgres/postgres_calls.ts";
-import { POSTGRES_KEYS } from "../store/postgres/traits.ts";
 import { CredentialFiles } from "./credential_files.ts";
 import { type Database, joinThrough } from "./join.ts";
 import type { ClusterNode } from "./node.ts";
@@ -40,7 +39,7 @@ export const POSTGRES_DATABASE: Database = {
       const message = `PostgreSQL at ${name}: no server has used this database and schema. Check --postgres.`;
       throw new KvFault(message, { ambiguous: false, reason: "unsupported" });
     }
-    return await work(calls, POSTGRES_KEYS);
+    return await work(calls);
   },
 };
 
@@ -61,8 +60,7 @@ async function join(context: ServiceContext): Promise<ClusterNode> {
   context.history?.shareThrough?.(() => new PostgresHistoryTable(options));
   failing.move();
   return await joinThrough(context, {
-    calls,
-    keys: POSTGRES_KEYS,
+    driver: calls,
     peer,
     isEncrypted: options.sslMode === "require" || options.sslMode === "verify-full",
     readDatabase: async () => ({ postgres: await orFault(() => calls.readState()) }),
@@ -79,7 +77,7 @@ function hostAddresses(): string[] {
 async function checkAccess(calls: PostgresCalls, log: Log): Promise<void> {
   const result = await orFault(async () => {
     await calls.connect();
-    return await calls.transact({ when: [], then: [get(POSTGRES_KEYS.head)], otherwise: [] });
+    return await calls.read();
   });
   if (!(result instanceof KvFault)) return;
   if (PERMANENT.includes(result.reason)) throw result;

@@ -24,7 +24,7 @@ import { Buffer } from "node:buffer";
 import type { FastHost, HostSpeed } from "../observe/host_condition.ts";
 import { writeAll } from "../runtime/write_all.ts";
 import { READ_BYTES, type Socket } from "../net/socket.ts";
-import type { PeerReport } from "../store/kv/peer_report.ts";
+import type { PeerReport } from "../store/kv/failover/peers.ts";
 
 export const LENGTH_BYTES = 2;
 /** How often each side of a link sends its status. */

@@ -6,7 +6,7 @@
  */
 import { X509Certificate } from "node:crypto";
 import type { EndpointStatus } from "../store/etcd/member_status.ts";
-import { KvFault } from "../store/kv/calls.ts";
+import { KvFault } from "../store/kv/driver.ts";
 import type { Member } from "../store/etcd/gen/etcd_pb.ts";
 import { type ClusterOptions, GrpcCalls } from "../store/etcd/grpc_calls.ts";
 import type { EtcdState } from "./etcd_health.ts";

@@ -4,7 +4,7 @@
  * @module
  */
 import type { EtcdMemberHealth, Health, ServerHealth } from "../../client/protocol/messages.ts";
-import { KvFault } from "../store/kv/calls.ts";
+import { KvFault } from "../store/kv/driver.ts";
 import type { PostgresState } from "../store/postgres/postgres_calls.ts";
 import { assessEtcd, type EtcdState } from "./etcd_health.ts";
 import type { HostSpeed } from "./host_condition.ts";
@@ -34,6 +34,8 @@ export interface ServerReport extends ServerHealth, HostReport {
 export interface DatabaseState {
   readonly etcd?: EtcdState | undefined;
   readonly postgres?: PostgresState | KvFault | undefined;
+  /** Why this daemon is the active one. */
+  readonly reason?: string | undefined;
   /** The address of a second primary. */
   readonly rival?: string | undefined;
 }
@@ -47,7 +49,7 @@ export interface Observation extends DatabaseState {
 
 /** Findings are compared between checks, so their texts contain no figures that keep changing. */
 export function assessHealth(
-  { servers: reports, etcd, postgres, rival, hostCount = 0, wallMs }: Observation,
+  { servers: reports, etcd, postgres, reason, rival, hostCount = 0, wallMs }: Observation,
 ): Health {
   const problems = differences(reports);
   const warnings: string[] = [];
@@ -86,7 +88,7 @@ export function assessHealth(
     failuresTolerated: etcd && failuresTolerated(servers, members),
     servers: servers.toSorted(byName),
     etcdMembers: members.toSorted(byName),
-    postgres: primary && describePostgresHealth(primary),
+    postgres: primary && { ...describePostgresHealth(primary), reason },
   };
 }
 

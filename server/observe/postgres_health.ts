@@ -4,7 +4,8 @@
  * @module
  */
 import type { PostgresHealth } from "../../client/protocol/messages.ts";
-import { failoverMsWithin, REPLICA_MEMORY_MS } from "../store/kv/guard.ts";
+import { REPLICA_MEMORY_MS } from "../store/kv/failover/heads.ts";
+import { failoverMsWithin } from "../store/kv/failover/proof.ts";
 import type { PostgresState } from "../store/postgres/postgres_calls.ts";
 
 /** With this many versions of the head, a write takes about twice as long. */

@@ -8,7 +8,7 @@ import type { Guarantee } from "../../client/protocol/messages.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
 import type { Timers } from "../runtime/deadlines.ts";
 import { randomString } from "../runtime/random_string.ts";
-import type { PeerReport } from "./kv/peer_report.ts";
+import type { PeerReport } from "./kv/failover/peers.ts";
 import type { Persistence } from "./store.ts";
 
 /** The random bytes in a term id. */
@@ -110,7 +110,7 @@ export interface Election {
   /** Resolves to the response to another daemon's report, or to undefined if `key` is wrong. */
   receive?: ((key: string, report: PeerReport) => Promise<PeerReport | undefined>) | undefined;
   /** Tells the active daemon that this standby will never take over. Never rejects. */
-  leave?: (() => Promise<void>) | undefined;
+  leave?(): Promise<void>;
   close(): void;
 }
 

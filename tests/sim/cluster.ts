@@ -199,8 +199,7 @@ export class Server {
       jobWatchIntervalMs: 2_000,
       joinCluster: (context) =>
         joinThrough(context, {
-          calls: database.connect(context.limits.storeCallMs),
-          keys: database.keys,
+          driver: database.connect(context.limits.storeCallMs),
           peer: peerAddressOf(context.config),
           isEncrypted: false,
           sizes,

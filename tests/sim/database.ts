@@ -4,7 +4,8 @@
  * @module
  */
 import { Buffer } from "node:buffer";
-import { type KvCalls, KvFault, type Transaction } from "../../server/store/kv/calls.ts";
+import type { Transaction } from "../../server/store/etcd/transactions.ts";
+import { type KvDriver, KvFault } from "../../server/store/kv/driver.ts";
 import { etcdKeys } from "../../server/store/etcd/traits.ts";
 import { decodeChunk, type Keys } from "../../server/store/kv/keys.ts";
 import { POSTGRES, POSTGRES_KEYS } from "../../server/store/postgres/traits.ts";
@@ -49,14 +50,14 @@ export class Database {
   }
 
   /** Returns a client for the current process. */
-  connect(callMs: number): KvCalls {
+  connect(callMs: number): KvDriver {
     const { host } = this.world.current;
-    return {
-      ...this.state.calls(),
+    return this.state.driver({
+      close() {},
       transact: (transaction, timeoutMs = callMs) =>
         this.#call(() => this.#transact(this.#serverFor(host), transaction), timeoutMs),
       list: (query) => this.#call(() => this.#serverFor(host).list(query), callMs),
-    };
+    }, this.keys);
   }
 
   /** A pooler can send any call to either server. */

@@ -4,7 +4,7 @@
  *
  * @module
  */
-import { put } from "../../server/store/kv/calls.ts";
+import { put } from "../../server/store/etcd/transactions.ts";
 import { decodeValue, encodeValue, type Head, type Keys } from "../../server/store/kv/keys.ts";
 import { floorAfterLoss } from "../../server/store/token_floor.ts";
 import type { FakePostgres } from "../support/postgres/fake_postgres.ts";

@@ -10,7 +10,7 @@ type Words = Readonly<Record<string, string>>;
 
 /** Pure modules take events and `now`, and return effects. */
 const PURE =
-  /^(?:client\/protocol\/|client\/typescript\/errors\.ts$|server\/lock\/|server\/jobs\/(?:alerts|runs|schedule)\.ts$|server\/api\/(?:native|protocol_handler|compat\/(?:original|godistlock)|rest\/openapi)\.ts$|server\/observe\/(?:health|metrics|name_classes|counters)\.ts$|server\/web\/(?:board|format)\.js$)/;
+  /^(?:client\/protocol\/|client\/typescript\/errors\.ts$|server\/lock\/|server\/store\/kv\/failover\/|server\/jobs\/(?:alerts|runs|schedule)\.ts$|server\/api\/(?:native|protocol_handler|compat\/(?:original|godistlock)|rest\/openapi)\.ts$|server\/observe\/(?:health|metrics|name_classes|counters)\.ts$|server\/web\/(?:board|format)\.js$)/;
 
 /** Files that may use the console. */
 const CONSOLE_ALLOWED = /^(?:client\/cli\/|tools\/|server\/(?:main\.ts$|cli\/)|agents\/|examples\/|tests\/)/;

@@ -57,7 +57,7 @@ export const LAYERS: readonly Layer[] = [
   { scope: "server/store/etcd/grpc_channel.ts", mayImport: [TLS, "server/store/etcd/"] },
   {
     scope: "server/store/postgres/socket.ts",
-    mayImport: [TLS, RESOLVER, "server/store/kv/calls.ts", "server/runtime/"],
+    mayImport: [TLS, RESOLVER, "server/store/kv/driver.ts", "server/runtime/"],
   },
   { scope: "server/store/", mayImport: ["server/store/", ...UNDER_STORE] },
   { scope: "server/session/", mayImport: UNDER_SESSION },

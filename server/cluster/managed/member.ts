@@ -25,7 +25,7 @@ import type { Log } from "../../runtime/log.ts";
 import { isRefused, isSystemError } from "../../runtime/system_error.ts";
 import { within } from "../../runtime/within.ts";
 import type { MemberHealth } from "../../store/etcd/member_status.ts";
-import { KvFault } from "../../store/kv/calls.ts";
+import { KvFault } from "../../store/kv/driver.ts";
 import type { ClusterMember, Membership } from "../../store/etcd/grpc_calls.ts";
 import { getFromMember, lookUpMembers, type TlsCredentials } from "../../store/etcd/member_socket.ts";
 import { checkPorts, EtcdProcess, type ExitStatus, type MemberDirectory } from "./etcd_process.ts";

@@ -72,7 +72,7 @@ export async function recoverIfRequested(
     const options = { cause: "quorum", tokensAbove: token === "" ? undefined : Number(token) } as const;
     const repaired = await withEtcd(
       isolated,
-      (calls, keys) => repairKv(calls, keys, SYSTEM_CLOCK, options),
+      (driver) => repairKv(driver, SYSTEM_CLOCK, options),
     );
     assert(repaired !== undefined, "a repair with a cause rewrites the journal");
     report = describeRepair("the journal in etcd", repaired);

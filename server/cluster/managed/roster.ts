@@ -7,7 +7,7 @@ import { hostName, type ManagedCluster, type MemberHost, peerUrl } from "../../c
 import { OPTIONS } from "../../config/options.ts";
 import { refuse } from "../../runtime/refusal.ts";
 import type { Roster } from "../../session/administration.ts";
-import { KvFault } from "../../store/kv/calls.ts";
+import { KvFault } from "../../store/kv/driver.ts";
 import type { ClusterMember, Membership } from "../../store/etcd/grpc_calls.ts";
 import { Peers } from "./member.ts";
 

@@ -4,7 +4,10 @@
  *
  * @module
  */
-import { type KvCalls, KvFault, orFault, type PageQuery } from "../../store/kv/calls.ts";
+import { EtcdDriver } from "../../store/etcd/etcd_driver.ts";
+import { etcdKeys } from "../../store/etcd/traits.ts";
+import type { EtcdCalls, PageQuery } from "../../store/etcd/transactions.ts";
+import { KvFault, orFault } from "../../store/kv/driver.ts";
 import { assessEtcd, type EtcdIssue, type EtcdState } from "../etcd_health.ts";
 import { type Finding, findings } from "./finding.ts";
 import { checkWrites } from "./kv.ts";
@@ -49,12 +52,12 @@ export function checkMembers(state: EtcdState): Finding[] {
 
 /** Checks what the members' status does not show. The test key is written under `prefix`. */
 export async function checkAccess(
-  calls: KvCalls & { readonly isUserIgnored?: boolean },
+  calls: EtcdCalls & { readonly isUserIgnored?: boolean },
   prefix: string,
 ): Promise<Finding[]> {
   const key = `${prefix}doctor`;
   const range = { key, end: `${key}\0`, limit: 1 };
-  const trial = await checkWrites(calls, key, WRITE_ADVICE);
+  const trial = await checkWrites(new EtcdDriver(calls, etcdKeys(prefix)), WRITE_ADVICE);
   const results = trial.verdict === "fail" ? [trial] : [trial, await checkCompaction(calls, range)];
   if (calls.isUserIgnored) {
     const text = "authentication is disabled in etcd, so --etcd-user has no effect";
@@ -64,7 +67,7 @@ export async function checkAccess(
 }
 
 /** Checks that old revisions are gone, by trying to read one. */
-async function checkCompaction(calls: KvCalls, range: PageQuery): Promise<Finding> {
+async function checkCompaction(calls: EtcdCalls, range: PageQuery): Promise<Finding> {
   const { ok, skip, warn } = findings("compaction");
   const advice = "start etcd with --auto-compaction-retention=1m, or its database will fill up";
   const latest = await orFault(() => calls.list(range));

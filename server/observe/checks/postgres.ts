@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { KvFault, orFault } from "../../store/kv/calls.ts";
+import { KvFault, orFault } from "../../store/kv/driver.ts";
 import { checkSolePrimary } from "../../store/kv/rivals.ts";
 import type { PostgresHistoryTable } from "../../store/postgres/history_table.ts";
 import type { PostgresCalls, PostgresState } from "../../store/postgres/postgres_calls.ts";
@@ -34,7 +34,7 @@ export async function checkPostgres(
   const state = await orFault(() => calls.readState());
   if (state instanceof KvFault) return { findings: [connected, table.fail(state.message)] };
   const size = table.ok(`${Math.ceil(state.tableBytes / 2 ** 20)} MB, on PostgreSQL ${state.version}`);
-  const trial = await checkWrites(calls, "doctor", {
+  const trial = await checkWrites(calls, {
     slow: "check the latency of the disk and of the replica",
   });
   const all = [connected, size, await checkGrantees(calls), ...checkState(state), trial];

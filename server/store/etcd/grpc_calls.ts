@@ -10,20 +10,17 @@
 import { Buffer } from "node:buffer";
 import type { MessageInitShape } from "@bufbuild/protobuf";
 import { assert } from "../../runtime/assert.ts";
-import {
-  type Comparison,
-  type Entry,
-  type FaultReason,
-  type KvCalls,
-  KvFault,
-  type Operation,
-  type Outcome,
-  type Page,
-  type PageQuery,
-  type Transaction,
-} from "../kv/calls.ts";
+import { type Entry, type FaultReason, KvFault } from "../kv/driver.ts";
 import type { EndpointStatus, MemberStatus } from "./member_status.ts";
-import { ETCD } from "./traits.ts";
+import type {
+  Comparison,
+  EtcdCalls,
+  Operation,
+  Outcome,
+  Page,
+  PageQuery,
+  Transaction,
+} from "./transactions.ts";
 import {
   Auth,
   Cluster,
@@ -50,9 +47,8 @@ export interface ClusterOptions extends MemberSocketOptions {
   readonly callMs: number;
 }
 
-/** Implements {@link KvCalls} against a real cluster. */
-export class GrpcCalls implements KvCalls {
-  readonly traits = ETCD;
+/** Implements {@link EtcdCalls} against a real cluster. */
+export class GrpcCalls implements EtcdCalls {
   readonly options: ClusterOptions;
   readonly #endpoints: Endpoints;
   readonly #identity: ClusterIdentity;

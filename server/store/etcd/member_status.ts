@@ -3,7 +3,7 @@
  *
  * @module
  */
-import type { KvFault } from "../kv/calls.ts";
+import type { KvFault } from "../kv/driver.ts";
 
 /** What any etcd user can learn about a member. */
 export interface MemberHealth {

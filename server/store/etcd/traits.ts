@@ -3,7 +3,7 @@
  *
  * @module
  */
-import type { KvTraits } from "../kv/calls.ts";
+import type { KvTraits } from "../kv/driver.ts";
 import { Keys } from "../kv/keys.ts";
 
 /** What to check if no member responds. One that rejects a certificate just closes the connection. */
@@ -12,7 +12,6 @@ export const UNREACHABLE_ADVICE =
 
 export const ETCD: KvTraits = {
   guarantee: "etcd",
-  hasLinearizableReads: true,
   // etcd drops proposals silently when its leader changes, so an early retry shortens the pause.
   timeoutMsMin: 500,
   outages: {

@@ -9,8 +9,8 @@
  * ```
  *
  * - WRITING: batches are committed, or retried until their outcome is known.
- * - FULL: the database refuses writes. Linearizable reads keep confirming the term, so that holders keep
- *   their locks. PostgreSQL has no such reads, and never reaches this state.
+ * - FULL: the database refuses writes. Reads keep confirming the term, so that holders keep their locks. A
+ *   database whose reads confirm nothing never reaches this state.
  * - ENDED: nothing more is sent. The daemon must discard its table.
  *
  * @module
@@ -25,18 +25,16 @@ import type { JournalHost, TermEnd, TermHeartbeat } from "../election.ts";
 import { encodeLines } from "../journal/codec.ts";
 import type { JournalRecord, JournalSink } from "../journal/records.ts";
 import {
+  type Commit,
+  type CommitOutcome,
   describeOutage,
+  type Entry,
   type FaultReason,
-  get,
-  hasIdentityChanged,
-  type KvCalls,
+  type KvDriver,
   KvFault,
-  type Operation,
-  type Outcome,
-  put,
-} from "./calls.ts";
+} from "./driver.ts";
 import type { StoredHead } from "./terms.ts";
-import { encodeChunk, encodeValue, type Head, type Keys, type Progress, weightOf } from "./keys.ts";
+import { encodeChunk, encodeValue, type Head, weightOf } from "./keys.ts";
 
 /** The head is written at least this often. That records the time, and shows standbys that we are alive. */
 export const HEARTBEAT_MS = 500;
@@ -51,10 +49,11 @@ const ELECTION_MS = 2_500;
 const RETRY_PAUSE_MS = 50;
 const FULL_PAUSE_MS = 200;
 
+type Outcome = CommitOutcome | "unchanged" | "full" | "failed";
+
 /** Options of {@link KvJournal}. */
 export interface KvJournalOptions {
-  readonly calls: KvCalls;
-  readonly keys: Keys;
+  readonly driver: KvDriver;
   readonly clock: Clock;
   readonly log: Log;
   /** The head with which the term was won. */
@@ -105,8 +104,6 @@ export class KvJournal implements JournalSink {
   #state: "writing" | "full" | { readonly end: TermEnd } = "writing";
   #head: Head;
   #headBytes: Uint8Array;
-  /** The last head whose write is known to have been acknowledged. */
-  #acknowledged: Progress | undefined;
   #token: number;
   /** The chunks, and then the lines, for the next batch. */
   #chunks: Chunk[] = [];
@@ -135,12 +132,11 @@ export class KvJournal implements JournalSink {
 
   /** Starts the heartbeats. */
   constructor(options: KvJournalOptions) {
-    const { won: { head, bytes }, clock, calls: { traits } } = this.#options = options;
+    const { won: { head, bytes }, clock, driver: { traits } } = this.#options = options;
     this.#sizes = options.sizes ?? { chunkBytesMax: CHUNK_BYTES_MAX, snapshotWeightMin: SNAPSHOT_WEIGHT_MIN };
     this.#alarm = new Alarm(() => clock.now(), () => this.#resume?.());
     this.#head = head;
     this.#headBytes = bytes;
-    this.#acknowledged = traits.hasLinearizableReads ? head : head.acknowledged;
     this.#timeoutMs = traits.timeoutMsMin;
     this.#token = head.token;
     this.#confirmedMs = this.#writtenMs = clock.now();
@@ -160,11 +156,6 @@ export class KvJournal implements JournalSink {
     assert(!this.#host, "a term has one lock table");
     this.#host = host;
     this.wake();
-  }
-
-  /** The last head whose write is known to have been acknowledged. */
-  get acknowledged(): Progress | undefined {
-    return this.#acknowledged;
   }
 
   get chunkBytesMax(): number {
@@ -206,11 +197,7 @@ export class KvJournal implements JournalSink {
   }
 
   #describe(reason: FaultReason): string {
-    return describeOutage(this.#options.calls.traits, reason);
-  }
-
-  get #hasLinearizableReads(): boolean {
-    return this.#options.calls.traits.hasLinearizableReads;
+    return describeOutage(this.#options.driver.traits, reason);
   }
 
   get #end(): TermEnd | undefined {
@@ -288,7 +275,7 @@ export class KvJournal implements JournalSink {
 
   /** Commits all changes so far, and then releases all output so far. */
   async #commitBatch(): Promise<void> {
-    const { clock, keys } = this.#options;
+    const { clock, driver } = this.#options;
     const host = this.#host;
     const isHeartbeat = !this.#isBatchRequested || clock.now() >= this.#writtenMs + HEARTBEAT_MS;
     host?.commit();
@@ -301,23 +288,16 @@ export class KvJournal implements JournalSink {
     const next = this.#nextHead(end);
     const { first, token } = this.#head;
     const isUnchanged = puts.length === 0 && !endsSnapshot && next.token === token && !next.isReleased;
-    if (isUnchanged && !isHeartbeat && this.#hasLinearizableReads) {
-      // A linearizable read is enough to confirm the term. In PostgreSQL, a deposed primary still serves
-      // reads.
-      await this.#transact([], this.#head);
-    } else {
+    if (isUnchanged && !isHeartbeat && driver.confirm) await this.#confirm();
+    else {
       // The chunks do not count until the last transaction has extended the range.
-      for (const staged of puts.slice(0, -1)) await this.#write([staged], this.#head);
-      const operations = puts.slice(-1);
-      if (next.first > first) {
-        operations.push({ do: "delete", key: keys.chunk(first), end: keys.chunk(next.first) });
-      }
-      await this.#write(operations, next);
-    }
-    // A retry has found its own head, but that commit may be missing from the synchronous replica. The
-    // acknowledgement of a later commit covers it, because the replica receives them in order.
-    while (!this.#end && this.#acknowledged?.sequence !== this.#head.sequence) {
-      await this.#write([], this.#head);
+      for (const entry of puts.slice(0, -1)) await this.#write(this.#head, { entry });
+      const { keys } = driver;
+      const drop = next.first > first ? { key: keys.chunk(first), end: keys.chunk(next.first) } : undefined;
+      let isAcknowledged = await this.#write(next, { entry: puts.at(-1), drop });
+      // A retry has found its own head, but that commit may be missing from the synchronous replica. The
+      // acknowledgement of a later commit covers it, because the replica receives them in order.
+      while (!isAcknowledged && !this.#end) isAcknowledged = await this.#write(this.#head);
     }
     if (this.#end) return;
     assert(this.#sentCount > sentBefore, "output waits for a transaction that was sent after it");
@@ -328,9 +308,9 @@ export class KvJournal implements JournalSink {
   }
 
   /** Turns the pending lines into chunks. `end` is the position after them. */
-  #takeChunks(): { puts: Operation[]; end: number } {
-    const { keys, observer } = this.#options;
-    const puts: Operation[] = [];
+  #takeChunks(): { puts: Entry[]; end: number } {
+    const { driver: { keys }, observer } = this.#options;
+    const puts: Entry[] = [];
     let { end } = this.#head;
     if (this.#lines.length === 0 && this.#chunks.length === 0) return { puts, end };
     const chunks = this.#chunks;
@@ -341,7 +321,7 @@ export class KvJournal implements JournalSink {
       chunks.push(chunkOf(bytes.subarray(start, start + chunkBytesMax)));
     }
     for (const { value, weight } of chunks) {
-      puts.push(put(keys.chunk(end), value));
+      puts.push({ key: keys.chunk(end), value });
       observer?.onChunk(end, value);
       end += weight;
     }
@@ -368,78 +348,60 @@ export class KvJournal implements JournalSink {
     return this.#isReleasing ? { ...head, isReleased: true } : head;
   }
 
-  #write(operations: readonly Operation[], head: Head): Promise<void> {
-    const { term, first, end, token } = this.#head;
+  /** Confirms the term with a read. */
+  async #confirm(): Promise<void> {
+    const commit = { identity: this.#head, expected: this.#headBytes, head: this.#headBytes };
+    while (!this.#end && await this.#send(commit, "confirm") !== "unchanged");
+  }
+
+  /**
+   * Replaces the head, and retries unchanged until that has succeeded or the term has ended. Resolves to
+   * whether the write was acknowledged.
+   */
+  async #write(head: Head, changes?: Pick<Commit, "entry" | "drop">): Promise<boolean> {
+    const { clock, observer } = this.#options;
+    const { term, first, end, token, sequence } = this.#head;
     assert(head.term === term, "a journal writes only heads of its own term");
     assert(head.first >= first && head.end >= end && head.first <= head.end, "the range only moves forward");
     assert(head.token >= token, "the token counter never falls");
-    this.#writtenMs = this.#options.clock.now();
-    const acknowledged = this.#hasLinearizableReads ? undefined : this.#acknowledged;
-    const { observer } = this.#options;
-    const next = { ...head, ...observer?.stamp(), sequence: this.#head.sequence + 1, acknowledged };
-    if (!this.#end) observer?.onSend(next);
-    return this.#transact(operations, next);
-  }
-
-  /**
-   * Replaces the head by `next`, or only checks the head if `next` is the current one. Retries unchanged
-   * until that has succeeded or the term has ended.
-   */
-  async #transact(operations: readonly Operation[], next: Head): Promise<void> {
-    const { keys, log } = this.#options;
-    const check = [get(keys.head)];
-    const bytes = next === this.#head ? this.#headBytes : encodeValue(next);
-    const then = next === this.#head ? check : [...operations, put(keys.head, bytes)];
-    while (!this.#end) {
-      let outcome = await this.#send(then);
-      if (outcome === "no-space") {
-        if (this.#state === "writing") {
-          log.error("store.full", { finding: `${this.#describe("no-space")} See "distrilock doctor".` });
-        }
-        if (!this.#end) this.#state = "full";
-        const mark = this.#host?.gate.mark ?? 0;
-        outcome = await this.#send(check);
-        // etcd applies the write that fills it up although it reports an error, so we may find `next` here.
-        if (typeof outcome === "object" && outcome.succeeded && !this.#end) {
-          this.#host?.gate.releasePongs(mark);
-          await this.#pauseUntil(this.#options.clock.now() + FULL_PAUSE_MS);
-          continue;
-        }
-      }
-      if (typeof outcome === "string" || this.#end) continue;
-      // Every transaction is also conditional on the database's identity, so it fails after a failover or a
-      // restore. The head may look like ours, but the database may have lost acknowledged writes, and only a
-      // new takeover decides that. The end is not "fenced", which would make this daemon slower to take over.
-      if (!outcome.succeeded && hasIdentityChanged(this.#head, outcome)) return this.#finish("unconfirmed");
-      const found = outcome.found[0]?.value;
-      // If the head is already `next`, an earlier attempt was applied although its response was lost.
-      const isApplied = outcome.succeeded || (found !== undefined && Buffer.compare(found, bytes) === 0);
-      if (!isApplied) return this.#finish("fenced");
-      if (outcome.succeeded) this.#state = "writing";
-      if (outcome.succeeded || this.#hasLinearizableReads) {
-        this.#acknowledged = { term: next.term, sequence: next.sequence, token: next.token };
-        this.#acknowledgedMs = this.#writtenMs;
-        this.#options.observer?.onAcknowledged(next);
-      }
-      this.#head = next;
-      this.#headBytes = bytes;
-      return;
+    if (this.#end) return false;
+    this.#writtenMs = clock.now();
+    const next = { ...head, ...observer?.stamp(), sequence: sequence + 1 };
+    observer?.onSend(next);
+    const commit = { identity: this.#head, expected: this.#headBytes, head: encodeValue(next), ...changes };
+    for (;;) {
+      let outcome = await this.#send(commit, "commit");
+      if (outcome === "full" && !this.#end) outcome = await this.#confirmWhileFull(commit);
+      else if (outcome === "acknowledged" && !this.#end) this.#state = "writing";
+      if (this.#end) return false;
+      if (outcome !== "acknowledged" && outcome !== "visible") continue;
+      [this.#head, this.#headBytes] = [next, commit.head];
+      if (outcome === "visible") return false;
+      this.#acknowledgedMs = this.#writtenMs;
+      observer?.onAcknowledged(next);
+      return true;
     }
   }
 
-  /**
-   * Sends one transaction that is conditional on the current head. If that fails, it returns the new head.
-   */
-  async #send(then: readonly Operation[]): Promise<Outcome | "no-space" | "failed"> {
-    const { calls, keys, clock, log, stepDownMs } = this.#options;
-    const { timeoutMsMin } = calls.traits;
+  /** etcd applies the write that fills it up although it reports an error, so this may find the commit. */
+  async #confirmWhileFull(commit: Commit): Promise<Outcome> {
+    const { clock, log } = this.#options;
+    const finding = `${this.#describe("no-space")} See "distrilock doctor".`;
+    if (this.#state === "writing") log.error("store.full", { finding });
+    this.#state = "full";
+    const mark = this.#host?.gate.mark ?? 0;
+    const outcome = await this.#send(commit, "confirm");
+    if (outcome !== "unchanged" || this.#end) return outcome;
+    this.#host?.gate.releasePongs(mark);
+    await this.#pauseUntil(clock.now() + FULL_PAUSE_MS);
+    return outcome;
+  }
+
+  /** Makes one call, and ends the term if that finds another daemon's head or another database. */
+  async #send(commit: Commit, method: "commit" | "confirm"): Promise<Outcome> {
+    const { driver, clock, log, stepDownMs } = this.#options;
+    const { timeoutMsMin } = driver.traits;
     const sentMs = clock.now();
-    const transaction = {
-      identity: this.#head,
-      when: [{ key: keys.head, value: this.#headBytes }],
-      then,
-      otherwise: [get(keys.head)],
-    };
     // After a pause of this process, the time may be up although the database works, so always try once.
     const leftMs = Math.max(this.#confirmedMs + stepDownMs - sentMs, timeoutMsMin);
     // When the network slows down, growing the timeout by failures alone takes nearly until the step-down.
@@ -448,20 +410,21 @@ export class KvJournal implements JournalSink {
     this.#isInFlight = true;
     this.#sentCount++;
     try {
-      const outcome = await calls.transact(transaction, Math.min(this.#timeoutMs, leftMs));
-      // In PostgreSQL, a failed comparison has written nothing, so it may have come from a deposed primary.
-      if (outcome.succeeded || this.#hasLinearizableReads) {
+      const outcome = await driver[method]!(commit, Math.min(this.#timeoutMs, leftMs));
+      if (outcome === "acknowledged" || outcome === "unchanged") {
         this.#confirmedMs = sentMs;
         this.#failure = "failed";
       }
-      this.#host?.record?.("ok", (clock.now() - sentMs) / 1_000);
+      this.#host?.record?.(outcome === "full" ? "failed" : "ok", (clock.now() - sentMs) / 1_000);
+      if (outcome === "fenced") this.#finish(outcome);
+      // Only a new takeover decides whether writes were lost. "fenced" would make this daemon slower to try.
+      if (outcome === "replaced") this.#finish("unconfirmed");
       // Follow a slow database's latency, and forget it gradually, because reads are faster than writes.
       this.#timeoutMs = Math.max(timeoutMsMin, 4 * (clock.now() - sentMs), 0.9 * this.#timeoutMs);
       return outcome;
     } catch (error) {
       if (!(error instanceof KvFault)) throw error;
       this.#host?.record?.("failed", (clock.now() - sentMs) / 1_000);
-      if (error.reason === "no-space" && this.#hasLinearizableReads) return "no-space";
       if (this.#end) return "failed";
       this.#failure = error.reason;
       log.warn("store.call_failed", { error: error.message });

@@ -18,7 +18,7 @@ import { deflateRawSync, inflateRawSync } from "node:zlib";
 import type { RecoveryCause } from "../../../client/protocol/messages.ts";
 import { decodeLines, encodeLine } from "../journal/codec.ts";
 import { type Format, JournalDamagedError } from "../journal/format.ts";
-import type { DatabaseIdentity } from "./calls.ts";
+import type { DatabaseIdentity } from "./identity.ts";
 
 /** A position after every chunk. */
 export const POSITION_MAX = Number.MAX_SAFE_INTEGER;
@@ -60,7 +60,7 @@ export interface Head extends Format, DatabaseIdentity {
   readonly loss?: RecoveryCause | undefined;
   /** Whether the daemon has handed over, so that a standby need not wait. */
   readonly isReleased?: true;
-  /** Without linearizable reads, an earlier head whose write is known to have been acknowledged. */
+  /** On PostgreSQL, an earlier head whose write is known to have been acknowledged. */
   readonly acknowledged?: Progress | undefined;
   /** When an operator has last repaired the journal, in Unix milliseconds. */
   readonly repairedAtMs?: number | undefined;

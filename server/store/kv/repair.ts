@@ -12,8 +12,8 @@ import { decodeLines } from "../journal/codec.ts";
 import { FORMAT, JournalDamagedError } from "../journal/format.ts";
 import { Replay } from "../journal/replay.ts";
 import { type Repaired, type RepairOptions, requestRepair } from "../repair.ts";
-import { floorAfterLoss } from "../token_floor.ts";
-import { type DatabaseIdentity, type Entry, get, identityOf, type KvCalls, KvFault, put } from "./calls.ts";
+import { type Entry, type KvDriver, KvFault } from "./driver.ts";
+import { firstHead } from "./failover/heads.ts";
 import { type StoredHead, Terms } from "./terms.ts";
 import { checkSolePrimary } from "./rivals.ts";
 import { KvJournal } from "./journal.ts";
@@ -36,12 +36,11 @@ const READ_ATTEMPTS_MAX = 5;
  * ours.
  */
 export async function repairKv(
-  calls: KvCalls,
-  keys: Keys,
+  driver: KvDriver,
   clock: Clock,
   { cause, tokensAbove }: RepairOptions = {},
 ): Promise<Repaired | undefined> {
-  const repair = new Repair(calls, keys, clock);
+  const repair = new Repair(driver, clock);
   const isNeeded = await repair.isNeeded() || cause !== undefined;
   if (!isNeeded && tokensAbove === undefined) return undefined;
   if (isNeeded) await repair.checkRecords();
@@ -51,21 +50,21 @@ export async function repairKv(
 }
 
 /** Whether the next daemon would refuse the journal. Rejects with a KvFault. */
-export function isKvDamaged(calls: KvCalls, keys: Keys, clock: Clock): Promise<boolean> {
-  return new Repair(calls, keys, clock).isNeeded();
+export function isKvDamaged(driver: KvDriver, clock: Clock): Promise<boolean> {
+  return new Repair(driver, clock).isNeeded();
 }
 
 class Repair {
-  readonly #calls: KvCalls;
+  readonly #driver: KvDriver;
   readonly #keys: Keys;
   readonly #clock: Clock;
   readonly #terms: Terms;
 
-  constructor(calls: KvCalls, keys: Keys, clock: Clock) {
-    this.#calls = calls;
-    this.#keys = keys;
+  constructor(driver: KvDriver, clock: Clock) {
+    this.#driver = driver;
+    this.#keys = driver.keys;
     this.#clock = clock;
-    this.#terms = new Terms(calls, keys);
+    this.#terms = new Terms(driver);
   }
 
   async isNeeded(): Promise<boolean> {
@@ -91,15 +90,14 @@ class Repair {
 
   /** Resolves to the new floor. Also replaces a damaged one. */
   async raiseFloor(token: number): Promise<number> {
-    const key = this.#keys.floor;
-    const { bytes } = await this.#read(key);
+    const { floor: bytes } = await this.#driver.read();
     const floor = { token: Math.max(token, (bytes && decodeValue<{ token: number }>(bytes)?.token) ?? 0) };
-    await this.#calls.transact({ when: [], then: [put(key, encodeValue(floor))], otherwise: [] });
+    await this.#driver.set(this.#keys.floor, encodeValue(floor));
     return floor.token;
   }
 
   async run(cause: RepairOptions["cause"], floor: number): Promise<Repaired> {
-    const [calls, keys, clock] = [this.#calls, this.#keys, this.#clock];
+    const [driver, clock] = [this.#driver, this.#clock];
     const { won, token } = await this.#takeOver(cause ?? "repair", floor);
     // Read only now, because an active daemon that has not noticed the damage commits until it is fenced.
     const replay = replayIntactLines(await this.#readChunks(won));
@@ -111,7 +109,7 @@ class Repair {
       pauseMsMin: won.head.lossPauseMs,
     });
     const times = { stepDownMs: REPAIR_TIMEOUT_MS, availableMs: REPAIR_TIMEOUT_MS };
-    const journal = new KvJournal({ calls, keys, clock, log: SILENT_LOG, won, ...times });
+    const journal = new KvJournal({ driver, clock, log: SILENT_LOG, won, ...times });
     journal.raiseTokens(repaired.tokenFloor);
     journal.beginCompaction();
     journal.appendRecovery([...replay.records()]);
@@ -123,16 +121,17 @@ class Repair {
   /** The new head is marked, so that a daemon recovers even if the repair is interrupted. */
   async #takeOver(cause: RecoveryCause, floor: number): Promise<{ won: StoredHead; token: number }> {
     const active = repairingDaemon();
-    await checkSolePrimary(this.#calls);
+    await checkSolePrimary(this.#driver);
     // This may take several attempts, because a daemon that has found the damage keeps writing heartbeats.
     for (;;) {
-      const { bytes, identity } = await this.#read(this.#keys.head);
+      const { head: bytes, identity } = await this.#driver.read();
       const head = (bytes && decodeValue<Head>(bytes)) ?? await this.#reconstructHead();
-      const [token, wallMs] = [Math.max(head.token, floor), this.#clock.wallMs()];
-      const tokenFloor = floorAfterLoss(token, wallMs, wallMs);
-      const loss = { cause, sequence: head.sequence };
-      const basis = { stored: { head, bytes }, tokenFloor, identity, loss, isRepair: true };
-      const won = await this.#terms.takeOver(basis, active, wallMs);
+      const [token, wallMs] = [Math.max(head.token, floor), Math.floor(this.#clock.wallMs())];
+      const loss = { cause, progress: { ...head, writtenAtMs: wallMs } };
+      const first = firstHead({ head, identity, tokenFloor: floor, loss }, active.term, wallMs);
+      const hasLosslessFailover = this.#driver.traits.hasLosslessFailover || undefined;
+      const marked = { ...first, hasLosslessFailover, repairedAtMs: wallMs };
+      const won = await this.#terms.takeOver({ stored: bytes && { bytes }, identity }, marked, active);
       if (won) return { won, token };
     }
   }
@@ -158,14 +157,9 @@ class Repair {
     };
   }
 
-  async #read(key: string): Promise<{ bytes: Uint8Array | undefined; identity: DatabaseIdentity }> {
-    const outcome = await this.#calls.transact({ when: [], then: [get(key)], otherwise: [] });
-    return { bytes: outcome.found[0]?.value, identity: identityOf(outcome) };
-  }
-
   /** Reads the committed chunks or, without a head, all of them. */
   async #readChunks(won: StoredHead | undefined): Promise<Entry[]> {
-    const pages = this.#terms.pages(won?.head.first ?? 0, won?.head.end ?? POSITION_MAX, won);
+    const pages = this.#terms.pages(won?.head.first ?? 0, won?.head.end ?? POSITION_MAX, won?.list);
     return (await Array.fromAsync(pages)).flat();
   }
 }

@@ -1,42 +1,42 @@
 /**
- * Looks for other servers of the database that accept writes, and stops the daemons on a former primary. See
- * `docs/internals/design/postgres.md#two-primaries`.
+ * Looks at the other servers of the database, and stops the daemons on a former primary. A _rival_ is a
+ * server on which a daemon could become active. See `docs/internals/design/postgres.md#two-primaries`.
  *
  * @module
  */
+import type { Log } from "../../runtime/log.ts";
 import { FORMAT } from "../journal/format.ts";
+import type { Decisions } from "./decisions.ts";
 import {
-  type DatabaseIdentity,
   type DatabaseServers,
-  get,
-  hasIdentityChanged,
-  identityOf,
-  type KvCalls,
+  type KvDriver,
   KvFault,
   orFault,
-  put,
+  type OtherServer,
   type SurveyOptions,
-} from "./calls.ts";
+} from "./driver.ts";
+import { type Epoch, epochOf, isLaterEpoch, isNews } from "./failover/lineage.ts";
+import type { PeerReport } from "./failover/peers.ts";
+import { type DatabaseIdentity, hasIdentityChanged } from "./identity.ts";
 import { decodeValue, encodeValue, type Head, type Keys } from "./keys.ts";
-import { epochOf, isLaterEpoch, type Lineage } from "./lineage.ts";
+import type { KvTerm } from "./term.ts";
 
-/** Options of {@link Rivals}. */
+/** How often the active daemon looks for replicas and for other primaries. */
+const WATCH_MS = 3_000;
+/** How long a daemon that has followed this database waits for its other servers before a takeover. */
+const BRIEF_SURVEY_MS = 1_000;
+
 export interface RivalsOptions {
+  readonly decisions: Decisions;
   readonly servers: DatabaseServers;
   readonly keys: Keys;
-  readonly lineage: Lineage;
-  /** Called after a head was found on a later timeline than the lineage had. */
-  readonly onReplaced: () => void;
-  /** Called with the last head of a former primary, once that has been superseded. */
-  readonly onSuperseded: (head: Head) => void;
+  readonly log: Log;
 }
 
-/** The other servers that one daemon has found. */
 export class Rivals {
   readonly #options: RivalsOptions;
-  /** The servers on which a daemon could become active. Silence does not remove one. */
-  readonly #addresses = new Set<string>();
-  #lastResults: ReadonlyMap<string, boolean | "silent"> = new Map();
+  /** By address, whether each rival has responded to the last survey. Silence does not remove one. */
+  readonly #known = new Map<string, boolean>();
 
   constructor(options: RivalsOptions) {
     this.#options = options;
@@ -44,68 +44,100 @@ export class Rivals {
 
   /** A rival that has responded to the last survey. */
   get writable(): string | undefined {
-    return [...this.#lastResults].find(([, isRival]) => isRival === true)?.[0];
+    return [...this.#known].find(([, hasResponded]) => hasResponded)?.[0];
   }
 
-  /** Resolves to the address of a rival, if there is one. Rejects with a KvFault. */
-  async find(options: SurveyOptions): Promise<string | undefined> {
-    const results = this.#lastResults = await this.#options.servers.survey(
-      options,
-      (other) => this.#isRival(other),
-    );
-    for (const address of this.#addresses) if (!results.has(address)) this.#addresses.delete(address);
-    for (const [address, isRival] of results) {
-      if (isRival === true) this.#addresses.add(address);
-      else if (isRival === false) this.#addresses.delete(address);
-    }
-    return this.#addresses.values().next().value;
-  }
-
-  /** Returns the fault that explains why `rival` prevents a takeover. */
-  faultFor(rival: string): KvFault {
-    if (this.#lastResults.get(rival) !== "silent") return twoPrimaries(rival);
+  /** Resolves to the reason why a rival prevents a takeover, if there is one. Rejects with a KvFault. */
+  async findBeforeTakeover(): Promise<KvFault | undefined> {
+    const { decisions: { state: { view, won, peers } }, servers } = this.#options;
+    // A new process knows no rival yet, so it gives a slow login all its time.
+    const isNew = !view?.isLive && !won && peers.reports.length === 0;
+    const rival = await this.#find(isNew ? {} : { timeoutMs: BRIEF_SURVEY_MS });
+    if (rival === undefined) return undefined;
+    // A daemon may be serving on the other one.
+    servers.leave();
+    if (this.#known.get(rival)) return twoPrimaries(rival);
     const message =
       `PostgreSQL at ${rival} accepted writes too, and no longer responds, so no server takes ` +
       "over. Start its host with PostgreSQL stopped or as a replica, or remove its address from DNS";
     return new KvFault(message, { ambiguous: false, reason: "two-primaries" });
   }
 
-  async #isRival(other: Pick<KvCalls, "transact">): Promise<boolean> {
-    const { keys, lineage, onReplaced } = this.#options;
-    const outcome = await orFault(() => other.transact({ when: [], then: [get(keys.head)], otherwise: [] }));
-    if (outcome instanceof KvFault) return true;
-    const head = outcome.found[0] && decodeValue<Head>(outcome.found[0].value);
+  /** Looks for replicas and rivals until `term` ends. Open connections can outlast the move of an address. */
+  async watch(term: KvTerm): Promise<void> {
+    const { decisions, servers, log } = this.#options;
+    do {
+      if (await orFault(() => servers.hasReplica()) === true) decisions.dispatch({ type: "replica-seen" });
+      const includesCurrent = decisions.state.replicaSeenAtMs !== undefined;
+      const rival = await orFault(() => this.#find({ includesCurrent }));
+      if (typeof rival !== "string" || term.hasEnded) continue;
+      const finding =
+        `PostgreSQL at ${rival} accepts writes too, so no other server could take over. Stop one of the two.`;
+      log.warn("store.two_primaries", { finding });
+    } while (await term.sleep(WATCH_MS));
+  }
+
+  /**
+   * Believes an unknown daemon only if it uses another server of this one's URL. Otherwise looks for `epoch`.
+   */
+  async verify({ name, address }: PeerReport, epoch: Epoch): Promise<void> {
+    const { decisions, servers, log } = this.#options;
+    if (address !== undefined && (await servers.otherAddresses()).includes(address)) {
+      return void decisions.dispatch({ type: "epoch-found", epoch });
+    }
+    void orFault(() => this.#find({ includesCurrent: true })).then(() => {
+      if (!decisions.term?.isConfirmed || !isNews(decisions.state.lineage, epoch)) return;
+      const finding =
+        `The server ${name} has taken over a promoted copy of this database, which --postgres does not ` +
+        "lead to. That is right for a staging system. After a failover, stop this server, or both grant the same locks.";
+      log.warn("store.copy", { finding });
+    });
+  }
+
+  /** Resolves to the address of a rival, if there is one. Rejects with a KvFault. */
+  async #find(options: SurveyOptions): Promise<string | undefined> {
+    const results = await this.#options.servers.survey(options, (other) => this.#visit(other));
+    for (const address of this.#known.keys()) {
+      if (results.get(address) === "silent") this.#known.set(address, false);
+      else if (!results.get(address)) this.#known.delete(address);
+    }
+    for (const [address, isRival] of results) if (isRival === true) this.#known.set(address, true);
+    return this.#known.keys().next().value;
+  }
+
+  /**
+   * Learns from a writable server, and fences it if it is a former primary. Resolves to whether it is a
+   * rival.
+   */
+  async #visit(other: OtherServer): Promise<boolean> {
+    const reading = await orFault(() => other.read());
+    if (reading instanceof KvFault) return true;
+    const head = reading.head && decodeValue<Head>(reading.head);
     if (head?.isSuperseded) return false;
     // A timeline counts only once a head was written on it, because a promotion can be a mistake.
-    if (!head || hasIdentityChanged(head, outcome)) return true;
-    if (lineage.learn(epochOf(head))) onReplaced();
-    return !await this.supersede(other, head, outcome);
+    if (!head || hasIdentityChanged(head, reading.identity)) return true;
+    this.#options.decisions.dispatch({ type: "epoch-found", epoch: epochOf(head) });
+    return !await this.supersede(other, head, reading.identity);
   }
 
   /**
    * Marks the head of a former primary, which fences its active daemon, and keeps new ones from taking over.
    * Resolves to whether the server is one, and has acknowledged the mark.
    */
-  async supersede(
-    server: Pick<KvCalls, "transact">,
-    head: Head,
-    identity: DatabaseIdentity,
-  ): Promise<boolean> {
-    const { keys, lineage: { epoch }, onSuperseded } = this.#options;
-    const isFormer = epoch !== undefined &&
-      isLaterEpoch(epoch, { ...epochOf(head), ...identityOf(identity) });
+  async supersede(server: OtherServer, head: Head, identity: DatabaseIdentity): Promise<boolean> {
+    const { keys, decisions, decisions: { state: { lineage: { epoch } } } } = this.#options;
+    const isFormer = epoch !== undefined && isLaterEpoch(epoch, { ...epochOf(head), ...identity });
     if (!isFormer || head.isSuperseded || head.format > FORMAT.format) return false;
     // A comparison could lose against a busy daemon for ever. Only a repair reads this journal again.
-    const then = [put(keys.head, encodeValue({ ...head, ...FORMAT, isSuperseded: true } satisfies Head))];
-    const outcome = await orFault(() => server.transact({ identity, when: [], then, otherwise: [] }));
-    if (outcome instanceof KvFault || !outcome.succeeded) return false;
-    onSuperseded(head);
+    const marked = encodeValue({ ...head, ...FORMAT, isSuperseded: true } satisfies Head);
+    if (await orFault(() => server.set(keys.head, marked, identity)) !== true) return false;
+    decisions.dispatch({ type: "superseded", last: head });
     return true;
   }
 }
 
 /** Rejects with a KvFault if another server of the database accepts writes. */
-export async function checkSolePrimary({ servers }: KvCalls): Promise<void> {
+export async function checkSolePrimary({ servers }: KvDriver): Promise<void> {
   const results = await servers?.survey({}, () => Promise.resolve(true)) ?? [];
   const [rival] = [...results].find(([, result]) => result === true) ?? [];
   if (rival !== undefined) throw twoPrimaries(rival);

@@ -1,26 +1,16 @@
 /**
  * The database operations of a takeover: reading who is active, winning a term, and reading the journal. The
- * decision when to take over is in `election.ts`.
+ * decision when to take over is in `failover/`.
  *
  * @module
  */
 import { Buffer } from "node:buffer";
-import type { RecoveryCause } from "../../../client/protocol/messages.ts";
 import type { ActiveDaemon } from "../election.ts";
 import { decodeLines } from "../journal/codec.ts";
-import { checkFormat, EarlierFormatError, FORMAT, JournalDamagedError } from "../journal/format.ts";
+import { checkFormat, EarlierFormatError, JournalDamagedError } from "../journal/format.ts";
 import { Replay } from "../journal/replay.ts";
-import { floorAfterLoss, tokenFloorAt } from "../token_floor.ts";
-import {
-  type DatabaseIdentity,
-  type Entry,
-  get,
-  hasIdentityChanged,
-  identityOf,
-  type KvCalls,
-  KvFault,
-  put,
-} from "./calls.ts";
+import { type Entry, type KvDriver, type ListKeys, overtaken } from "./driver.ts";
+import type { DatabaseIdentity } from "./identity.ts";
 import type { JournalCopy } from "./journal_copy.ts";
 import {
   decodeChunk,
@@ -35,11 +25,6 @@ import {
 
 /** The positions that one read covers, so that it stays well within the timeout of a call. */
 const PAGE_WEIGHT = 2 ** 20;
-/**
- * How far the sequence jumps after a loss. Other daemons may have seen a little more of the lost writes, and
- * need not recover again.
- */
-const LOSS_SEQUENCE_STEP = 2 ** 32;
 /** The folders of the key layout in which every lock had its own keys. */
 const OLD_FOLDERS = ["b", "c", "h", "j", "n", "s", "v", "w"];
 
@@ -47,9 +32,7 @@ const OLD_FOLDERS = ["b", "c", "h", "j", "n", "s", "v", "w"];
 export interface StoredHead {
   readonly head: Head;
   readonly bytes: Uint8Array;
-  /** A revision at which it was current, and the database in which it was. */
-  readonly revision: number;
-  readonly identity: DatabaseIdentity;
+  readonly list: ListKeys;
 }
 
 /** The result of one read. */
@@ -59,26 +42,6 @@ export interface ClusterState {
   readonly active: ActiveDaemon | undefined;
   readonly tokenFloor: number;
   readonly identity: DatabaseIdentity;
-}
-
-/** What a takeover starts from. */
-export interface TakeoverBasis {
-  /** A repair may have reconstructed the head, and then passes the damaged bytes. */
-  readonly stored: { readonly head: Head; readonly bytes: Uint8Array | undefined } | undefined;
-  readonly tokenFloor: number;
-  /** The database in which `stored` was read. */
-  readonly identity: DatabaseIdentity;
-  readonly isRepair?: boolean;
-  /** Set if acknowledged writes are missing. `sequence` is the highest that is known to have been written. */
-  readonly loss?: { readonly cause: RecoveryCause; readonly sequence: number } | undefined;
-  /** The default grace period of this daemon's clients, which the pause after a loss must cover. */
-  readonly defaultGraceMs?: number;
-  /** Whether this daemon has neither served nor seen another one write to the database. */
-  readonly isFirstContact?: boolean;
-  /** Replaces fields of the new head. */
-  readonly fields?: Partial<Head>;
-  /** Called just before the new head is sent. Throws to prevent that. */
-  readonly beforeSend?: (head: Head) => void;
 }
 
 /** Options of {@link Terms.replay}. */
@@ -94,74 +57,61 @@ export interface ReplayOptions {
  * an EarlierFormatError.
  */
 export class Terms {
-  readonly #calls: KvCalls;
+  readonly #driver: KvDriver;
   readonly #keys: Keys;
 
-  constructor(calls: KvCalls, keys: Keys) {
-    this.#calls = calls;
-    this.#keys = keys;
+  constructor(driver: KvDriver) {
+    this.#driver = driver;
+    this.#keys = driver.keys;
   }
 
-  /** Reads the head, the active daemon and the token floor at one revision. */
+  /** Reads the head, the active daemon and the token floor at one instant. */
   async read(timeoutMs?: number): Promise<ClusterState> {
     const keys = this.#keys;
-    const then = [get(keys.head), get(keys.active), get(keys.floor)];
-    const outcome = await this.#calls.transact({ when: [], then, otherwise: [] }, timeoutMs);
-    const { found: [head, active, floor], revision } = outcome;
-    const identity = identityOf(outcome);
+    const { head, active, floor, identity, list } = await this.#driver.read(timeoutMs);
     if (!head && active) throw keys.damaged("its head is missing");
-    const stored = head && { head: this.#decode<Head>(head), bytes: head.value, revision, identity };
+    const stored = head && { head: this.#decode<Head>(keys.head, head), bytes: head, list };
     if (stored) checkFormat(stored.head, keys.description);
     return {
       stored,
-      active: active && this.#decode<ActiveDaemon>(active),
-      tokenFloor: floor ? this.#decode<{ token: number }>(floor).token : 0,
+      active: active && this.#decode<ActiveDaemon>(keys.active, active),
+      tokenFloor: floor ? this.#decode<{ token: number }>(keys.floor, floor).token : 0,
       identity,
     };
   }
 
-  #decode<T extends object>({ key, value }: Entry): T {
+  #decode<T extends object>(key: string, value: Uint8Array): T {
     const decoded = decodeValue<T>(value);
     if (!decoded) throw this.#keys.damaged(`bad checksum in the key "${key}"`);
     return decoded;
   }
 
   /**
-   * Starts the term of `active`, unless the head has changed since `state` was read. If the outcome is
-   * unknown, the next {@link read} shows it.
+   * Starts the term of `active` with `head`, unless the stored head has changed since it was read. If the
+   * outcome is unknown, the next {@link read} shows it.
    */
   async takeOver(
-    basis: TakeoverBasis,
+    { stored, identity }: {
+      readonly stored: Pick<StoredHead, "bytes"> | undefined;
+      readonly identity: DatabaseIdentity;
+    },
+    head: Head,
     active: ActiveDaemon,
-    wallMs: number,
   ): Promise<StoredHead | undefined> {
-    const keys = this.#keys;
-    const { stored, identity } = basis;
-    if (!stored) await this.#checkIsEmpty();
-    const hasLosslessFailover = this.#calls.traits.hasLosslessFailover || undefined;
-    const head = {
-      ...firstHead(basis, active.term, Math.floor(wallMs)),
-      hasLosslessFailover,
-      ...basis.fields,
-    };
-    basis.beforeSend?.(head);
-    const bytes = encodeValue(head);
+    const [keys, bytes] = [this.#keys, encodeValue(head)];
+    const entry = { key: keys.active, value: encodeValue(active) };
     // The last term may have staged chunks of a batch that it never committed.
-    const dropStaged = { do: "delete", key: keys.chunk(head.end), end: keys.chunk(POSITION_MAX) } as const;
-    const { succeeded, revision } = await this.#calls.transact({
-      identity,
-      when: [{ key: keys.head, value: stored?.bytes }],
-      then: [put(keys.head, bytes), put(keys.active, encodeValue(active)), dropStaged],
-      otherwise: [],
-    });
-    return succeeded ? { head, bytes, revision, identity } : undefined;
+    const drop = { key: keys.chunk(head.end), end: keys.chunk(POSITION_MAX) };
+    const list = await this.#driver.takeOver({ identity, expected: stored?.bytes, head: bytes, entry, drop });
+    return list && { head, bytes, list };
   }
 
-  async #checkIsEmpty(): Promise<void> {
+  /** Rejects if a database without a head is not a new installation. */
+  async checkIsEmpty(): Promise<void> {
     const { prefix } = this.#keys;
     const hasKeys = async (folder: string) => {
-      const range = { key: `${prefix}${folder}/`, end: `${prefix}${folder}0`, limit: 1 };
-      return (await this.#calls.list(range)).entries.length > 0;
+      const range = { key: `${prefix}${folder}/`, end: `${prefix}${folder}0` };
+      return (await this.#driver.list(range, 1)).length > 0;
     };
     const [hasChunks, ...old] = await Promise.all(["log", ...OLD_FOLDERS].map(hasKeys));
     // Another daemon may have started the journal since the last read.
@@ -176,8 +126,8 @@ export class Terms {
     try {
       return await this.#replay(stored, options);
     } catch (error) {
-      if (!(error instanceof JournalDamagedError) || stored.revision > 0) throw error;
-      // Without revisions, the chunks that a later snapshot has deleted look like damage.
+      if (!(error instanceof JournalDamagedError)) throw error;
+      // The chunks that a later snapshot has deleted look like damage.
       const latest = await this.read();
       throw latest.stored?.head.first === stored.head.first ? error : overtaken();
     }
@@ -188,7 +138,7 @@ export class Terms {
     const { first, end } = stored.head;
     const replay = new ChunkReplay(keys);
     let next = first;
-    for await (const page of this.pages(first, end, stored)) {
+    for await (const page of this.pages(first, end, stored.list)) {
       await pause?.();
       const chunks: Uint8Array[] = [];
       for (const { key, value } of page) {
@@ -204,19 +154,10 @@ export class Terms {
   }
 
   /** Yields the chunks in a range of positions, by default from the latest state. */
-  async *pages(
-    first: number,
-    end: number,
-    source?: Pick<StoredHead, "revision" | "identity">,
-  ): AsyncGenerator<readonly Entry[]> {
+  async *pages(first: number, end: number, source = this.#driver.list): AsyncGenerator<readonly Entry[]> {
     const keys = this.#keys;
-    const revision = source?.revision ?? 0;
-    const list = async (from: number, to: number, limit: number) => {
-      const page = await this.#calls.list({ key: keys.chunk(from), end: keys.chunk(to), revision, limit });
-      // Another timeline can have other chunks, with valid checksums, at the same positions.
-      if (source && hasIdentityChanged(source.identity, page)) throw overtaken();
-      return page.entries;
-    };
+    const list = (from: number, to: number, limit: number) =>
+      source({ key: keys.chunk(from), end: keys.chunk(to) }, limit);
     const readPage = async (position: number) => {
       const pageEnd = Math.min(position + PAGE_WEIGHT, end);
       const page = await list(position, pageEnd, PAGE_WEIGHT / KEY_WEIGHT);
@@ -235,44 +176,6 @@ export class Terms {
       yield page;
     }
   }
-}
-
-/** Returns the head with which a term begins. */
-function firstHead(basis: TakeoverBasis, term: string, wallMs: number): Head {
-  const { stored, tokenFloor, identity, loss, isRepair, defaultGraceMs = 0 } = basis;
-  const last = stored?.head;
-  const { sequence = 0, first = 0, end = 0, snapshotWeight = 0, token = 0, atMs = wallMs } = last ?? {};
-  const firstSequence = loss ? Math.max(sequence, loss.sequence) + LOSS_SEQUENCE_STEP : sequence + 1;
-  const cause = loss?.cause ?? last?.loss;
-  const isNewEpoch = identity.timeline !== undefined && (loss || identity.timeline !== last?.timeline);
-  // Another replica may have been promoted too, and its recovery has put the tokens ahead of the clock. It
-  // can have the same timeline as this one, so nothing else shows that.
-  const mayHaveTwin = basis.isFirstContact && last !== undefined && (identity.timeline ?? 1) > 1;
-  const twinFloor = mayHaveTwin
-    ? floorAfterLoss(token, Math.min(last.writtenAtMs ?? wallMs, wallMs), wallMs)
-    : 0;
-  return {
-    ...FORMAT,
-    clusterId: identity.clusterId ?? last?.clusterId,
-    timeline: identity.timeline,
-    term,
-    sequence: firstSequence,
-    firstSequence,
-    loss: cause,
-    // A takeover after a loss does not wait for the guard, so its pause has to.
-    lossPauseMs: cause && Math.max(defaultGraceMs, 2 * (last?.guard?.ms ?? 0), last?.lossPauseMs ?? 0),
-    first,
-    end,
-    snapshotWeight,
-    token: Math.max(token, tokenFloor, tokenFloorAt(wallMs), twinFloor),
-    atMs,
-    writtenAtMs: wallMs,
-    isRestoring: true,
-    acknowledged: last?.acknowledged,
-    repairedAtMs: isRepair ? wallMs : last?.repairedAtMs,
-    replicaSeenAtMs: last?.replicaSeenAtMs,
-    epochSinceMs: isNewEpoch ? wallMs : last?.epochSinceMs,
-  };
 }
 
 /** Replays chunks, whose lines can continue in the next one. Its methods throw a JournalError. */
@@ -299,11 +202,4 @@ export class ChunkReplay {
     if (this.#rest.length > 0) throw this.#keys.damaged("its last chunk is missing or has changed");
     return this.#replay;
   }
-}
-
-function overtaken(): KvFault {
-  return new KvFault("the journal has changed while it was being read", {
-    ambiguous: false,
-    reason: "compacted",
-  });
 }

@@ -7,10 +7,11 @@
  *
  * @module
  */
-import { type DatabaseIdentity, identityOf, type Outcome, type Transaction } from "../kv/calls.ts";
+import type { Commit } from "../kv/driver.ts";
+import type { DatabaseIdentity } from "../kv/identity.ts";
 import type { Connection } from "./connection.ts";
 import { PREPARE_SESSION, type TableStatements } from "./statements.ts";
-import { POSTGRES, POSTGRES_KEYS } from "./traits.ts";
+import { POSTGRES } from "./traits.ts";
 
 /** The server gives up first, so that a blocked call can look for the cause. */
 const LOCK_TIMEOUT_MS = POSTGRES.timeoutMsMin / 2;
@@ -20,7 +21,7 @@ export class Appender {
   readonly connection: Connection;
   readonly #statements: TableStatements;
   /** The identity that the function has last reported on this connection, and the statement for it. */
-  #known: { readonly success: Outcome; readonly statement: string } | undefined;
+  #known: { readonly identity: DatabaseIdentity; readonly statement: string } | undefined;
   #isPrepared = false;
 
   constructor(connection: Connection, statements: TableStatements) {
@@ -28,36 +29,25 @@ export class Appender {
     this.#statements = statements;
   }
 
-  /** Notes the identity in an outcome of the function, and returns the outcome. */
-  learnFrom(outcome: Outcome): Outcome {
-    if (!this.connection.isDirect || this.#isKnown(outcome)) return outcome;
-    const tableOid = Number(outcome.clusterId!.split("/").at(-1));
-    this.#known = {
-      success: { succeeded: true, found: [undefined, undefined], revision: 0, ...identityOf(outcome) },
-      statement: this.#statements.append({ tableOid, timeline: outcome.timeline }),
-    };
-    return outcome;
+  /** Notes the identity that the function has reported. */
+  learn(identity: DatabaseIdentity): void {
+    if (!this.connection.isDirect || this.#isKnown(identity)) return;
+    const tableOid = Number(identity.clusterId!.split("/").at(-1));
+    this.#known = { identity, statement: this.#statements.append({ tableOid, timeline: identity.timeline }) };
   }
 
-  /** Resolves to undefined if nothing was committed. Rejects with a KvFault. */
-  async tryAppend({ identity, when, then }: Transaction, timeoutMs: number): Promise<Outcome | undefined> {
+  /** Resolves to whether it has committed. Rejects with a KvFault. */
+  async tryAppend({ identity, expected, head, entry, drop }: Commit, timeoutMs: number): Promise<boolean> {
     // A longer timeout means that the database is slow, and needs a longer lock timeout too.
-    if (timeoutMs !== POSTGRES.timeoutMsMin) return undefined;
-    const [expected, chunk, head] = [when[0], then[0], then[1]];
-    if (when.length !== 1 || then.length !== 2 || chunk?.do !== "put" || head?.do !== "put") return undefined;
-    if (expected?.key !== POSTGRES_KEYS.head || head.key !== expected.key || !expected.value) {
-      return undefined;
-    }
-    if (!identity || !this.#isKnown(identity)) return undefined;
+    if (timeoutMs !== POSTGRES.timeoutMsMin || !entry || drop || !this.#isKnown(identity)) return false;
     if (!this.#isPrepared) await this.connection.query(PREPARE_SESSION, [LOCK_TIMEOUT_MS]);
     this.#isPrepared = true;
-    const { statement, success } = this.#known!;
-    const values = [expected.value, head.value, chunk.key, chunk.value];
-    return (await this.connection.execute(statement, values)).rowCount === 1 ? success : undefined;
+    const values = [expected, head, entry.key, entry.value];
+    return (await this.connection.execute(this.#known!.statement, values)).rowCount === 1;
   }
 
   #isKnown({ clusterId, timeline }: DatabaseIdentity): boolean {
-    const known = this.#known?.success;
+    const known = this.#known?.identity;
     return known !== undefined && known.clusterId === clusterId && known.timeline === timeline;
   }
 }

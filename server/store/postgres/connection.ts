@@ -8,7 +8,7 @@
 import type { Duplex } from "node:stream";
 // @ts-types="./pg.d.ts"
 import { Client, DatabaseError, type Result } from "pg";
-import { type FaultReason, KvFault } from "../kv/calls.ts";
+import { type FaultReason, KvFault } from "../kv/driver.ts";
 import { hostText, openSocket, type PostgresHost, type SocketOptions } from "./socket.ts";
 import { DESCRIBE_SERVER, READ_VERSION, type ServerRow } from "./statements.ts";
 

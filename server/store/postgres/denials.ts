@@ -3,7 +3,7 @@
  *
  * @module
  */
-import type { KvFault } from "../kv/calls.ts";
+import type { KvFault } from "../kv/driver.ts";
 import { isWrongPassword } from "./connection.ts";
 import { hostText, type PostgresHost } from "./socket.ts";
 

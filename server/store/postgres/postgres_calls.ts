@@ -4,19 +4,22 @@
  * @module
  */
 import { Alarm } from "../../runtime/alarm.ts";
-import { assert } from "../../runtime/assert.ts";
 import {
-  type DatabaseIdentity,
+  type Commit,
+  type CommitOutcome,
   type DatabaseServers,
-  type KvCalls,
+  type Entry,
+  type KeyRange,
+  type KvDriver,
   KvFault,
   type KvTraits,
-  type Operation,
-  type Outcome,
-  type Page,
-  type PageQuery,
-  type Transaction,
-} from "../kv/calls.ts";
+  type ListKeys,
+  type OtherServer,
+  outcomeOfMismatch,
+  overtaken,
+  type Reading,
+} from "../kv/driver.ts";
+import { type DatabaseIdentity, hasIdentityChanged } from "../kv/identity.ts";
 import { decodeValue, type Head } from "../kv/keys.ts";
 import { Appender } from "./appender.ts";
 import { sqlStateOf } from "./connection.ts";
@@ -63,9 +66,11 @@ interface Call {
   link: Link | undefined;
 }
 
-/** Implements {@link KvCalls} against a real server. It creates the table when a call finds it missing. */
-export class PostgresCalls implements KvCalls, Disposable {
+/** Implements {@link KvDriver} against a real server. It creates the table when a call finds it missing. */
+export class PostgresCalls implements KvDriver, Disposable {
   readonly traits: KvTraits;
+  readonly keys = POSTGRES_KEYS;
+  readonly list: ListKeys = this.#listIn(undefined);
   readonly servers: DatabaseServers;
   readonly #options: PostgresOptions;
   readonly #primary: Primary;
@@ -97,24 +102,52 @@ export class PostgresCalls implements KvCalls, Disposable {
     };
   }
 
-  /** Supports the journal's transactions: at most one comparison and one delete, and only gets otherwise. */
-  transact(transaction: Transaction, timeoutMs = this.#options.callMs): Promise<Outcome> {
+  async read(timeoutMs?: number): Promise<Reading> {
+    const reading = readingOf(await this.#transact(READ, timeoutMs));
+    return { ...reading, list: this.#listIn(reading.identity) };
+  }
+
+  async takeOver(takeover: Commit): Promise<ListKeys | undefined> {
+    return (await this.#transact(takeover)).succeeded ? this.#listIn(takeover.identity) : undefined;
+  }
+
+  commit(commit: Commit, timeoutMs: number): Promise<CommitOutcome> {
     return this.#callTable(timeoutMs, async (link, statements) => {
       if (this.#appender?.connection !== link.connection) {
         this.#appender = new Appender(link.connection, statements);
       }
       const appender = this.#appender;
-      return await appender.tryAppend(transaction, timeoutMs) ??
-        appender.learnFrom(await transactOn(link, statements, transaction, timeoutMs));
+      if (await appender.tryAppend(commit, timeoutMs)) return "acknowledged";
+      const row = await transactOn(link, statements, commit, timeoutMs);
+      const identity = identityIn(row);
+      appender.learn(identity);
+      return row.succeeded
+        ? "acknowledged"
+        : outcomeOfMismatch(commit, identity, row.results?.[0] ?? undefined);
     });
   }
 
-  list({ key, end, limit }: PageQuery): Promise<Page> {
-    return this.#callTable(this.#options.callMs, async (link, { list }) => {
-      const rows = await callFunction<sql.ListRow>(link, list, [key, end, limit]);
-      const entries = rows.flatMap(({ key, value }) => key === null ? [] : [{ key, value }]);
-      return { entries, revision: 0, ...identityIn(rows[0]!) };
-    });
+  async set(key: string, value: Uint8Array | undefined, identity?: DatabaseIdentity): Promise<boolean> {
+    return (await this.#transact(settingOf(key, value, identity))).succeeded;
+  }
+
+  #transact(transaction: Transaction, timeoutMs = this.#options.callMs): Promise<sql.TransactRow> {
+    return this.#callTable(
+      timeoutMs,
+      (link, statements) => transactOn(link, statements, transaction, timeoutMs),
+    );
+  }
+
+  #listIn(identity: DatabaseIdentity | undefined): ListKeys {
+    return async ({ key, end }, limit) => {
+      const rows = await this.#callTable(
+        this.#options.callMs,
+        (link, { list }) => callFunction<sql.ListRow>(link, list, [key, end, limit]),
+      );
+      // Another timeline can have other chunks, with valid checksums, at the same positions.
+      if (identity && hasIdentityChanged(identity, identityIn(rows[0]!))) throw overtaken();
+      return rows.flatMap(({ key, value }) => key === null ? [] : [{ key, value }]);
+    };
   }
 
   /** Rejects with a KvFault. */
@@ -236,35 +269,52 @@ function lockTimeoutMsWithin(timeoutMs: number): number {
   return Math.ceil(timeoutMs / 2);
 }
 
+/** One call of the table's function. It compares the head only if it has a new one. */
+interface Transaction {
+  readonly identity?: DatabaseIdentity | undefined;
+  readonly expected?: Uint8Array | undefined;
+  readonly head?: Uint8Array;
+  readonly entry?: Entry | undefined;
+  readonly drop?: KeyRange | undefined;
+  readonly keysToRead?: readonly string[];
+}
+
+const READ: Transaction = { keysToRead: [POSTGRES_KEYS.head, POSTGRES_KEYS.active, POSTGRES_KEYS.floor] };
+
+function readingOf(row: sql.TransactRow): Omit<Reading, "list"> {
+  const [head, active, floor] = row.results!.map((value) => value ?? undefined);
+  return { identity: identityIn(row), head, active, floor };
+}
+
+function settingOf(key: string, value: Uint8Array | undefined, identity?: DatabaseIdentity): Transaction {
+  // Text cannot contain a zero byte, so the range ends at the next key.
+  return value ? { identity, entry: { key, value } } : { identity, drop: { key, end: `${key}\x01` } };
+}
+
+/** If the comparison fails, the first result is the head. */
 async function transactOn(
   link: Link,
   statements: sql.TableStatements,
-  transaction: Transaction,
+  { identity, expected, head, entry, drop, keysToRead = [] }: Transaction,
   timeoutMs: number,
-): Promise<Outcome> {
-  const { putCount, values } = encode(transaction);
-  const statement = statements.transact(putCount);
-  const [row] = await callFunction<sql.TransactRow>(link, statement, [
-    lockTimeoutMsWithin(timeoutMs),
-    ...values,
-  ]);
-  const { succeeded, results } = row!;
-  const found = (succeeded ? transaction.then : transaction.otherwise).map(({ key }, index) => {
-    const value = results?.[index];
-    return value ? { key, value } : undefined;
-  });
-  return { succeeded, found, revision: 0, ...identityIn(row!) };
+): Promise<sql.TransactRow> {
+  const comparison = [identity?.clusterId, identity?.timeline, head && POSTGRES_KEYS.head, expected, head];
+  const reads = [keysToRead, [POSTGRES_KEYS.head]];
+  const writes = [drop?.key, drop?.end, ...entry ? [[entry.key], entry.value] : [[]]];
+  const values = [lockTimeoutMsWithin(timeoutMs), ...comparison, ...reads, ...writes];
+  return (await callFunction<sql.TransactRow>(link, statements.transact(entry ? 1 : 0), values))[0]!;
 }
 
-/** Returns calls to another server than the current one. They create nothing there. */
-function visitorOf(link: Link, table: Table, timeoutMs: number): Pick<KvCalls, "transact"> {
+function visitorOf(link: Link, table: Table, timeoutMs: number): OtherServer {
+  const transact = (transaction: Transaction) => {
+    const timer = setTimeout(() => link.connection.close(`no response within ${timeoutMs} ms`), timeoutMs);
+    return table.statements(link.connection).then((statements) =>
+      transactOn(link, statements, transaction, timeoutMs)
+    ).finally(() => clearTimeout(timer));
+  };
   return {
-    transact(transaction) {
-      const timer = setTimeout(() => link.connection.close(`no response within ${timeoutMs} ms`), timeoutMs);
-      return table.statements(link.connection).then((statements) =>
-        transactOn(link, statements, transaction, timeoutMs)
-      ).finally(() => clearTimeout(timer));
-    },
+    read: async () => readingOf(await transact(READ)),
+    set: async (key, value, identity) => (await transact(settingOf(key, value, identity))).succeeded,
   };
 }
 
@@ -284,37 +334,4 @@ function callFunction<Row>(link: Link, statement: string, values: readonly unkno
 
 function identityIn({ cluster_id, timeline }: Partial<sql.IdentityRow>): DatabaseIdentity {
   return { clusterId: cluster_id, timeline: timeline ? Number(timeline) : undefined };
-}
-
-/** Returns the number of values to put, and the function's arguments after the lock timeout. */
-function encode({ identity, when, then, otherwise }: Transaction): { putCount: number; values: unknown[] } {
-  const [comparison] = when;
-  const allPuts = then.filter((operation) => operation.do === "put");
-  const replacement = allPuts.find(({ key }) => key === comparison?.key);
-  const puts = allPuts.filter((put) => put !== replacement);
-  const deletes = then.filter((operation) => operation.do === "delete");
-  assert(when.length <= 1 && deletes.length <= 1, "a transaction has at most one comparison and one delete");
-  assert(otherwise.every((operation) => operation.do === "get"), "a failed transaction only reads");
-  assert(!comparison || replacement, "the compared key is replaced");
-  const [range] = deletes;
-  // The results line up with the operations. Without any get, the function skips its query.
-  const keysToGet = (operations: readonly Operation[]) => {
-    const keys = operations.map((operation) => operation.do === "get" ? operation.key : null);
-    return keys.some((key) => key !== null) ? keys : [];
-  };
-  const values = [
-    identity?.clusterId,
-    identity?.timeline,
-    comparison?.key,
-    comparison?.value,
-    replacement?.value,
-    keysToGet(then),
-    keysToGet(otherwise),
-    range?.key,
-    // Text cannot contain a zero byte, so this is the next key.
-    range && (range.end ?? `${range.key}\x01`),
-    puts.map(({ key }) => key),
-    ...puts.map(({ value }) => value),
-  ];
-  return { putCount: puts.length, values };
 }

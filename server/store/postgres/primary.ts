@@ -6,7 +6,7 @@
  */
 import { setTimeout as sleep } from "node:timers/promises";
 import { within } from "../../runtime/within.ts";
-import { type FaultReason, KvFault, orFault, type SurveyOptions } from "../kv/calls.ts";
+import { type FaultReason, KvFault, orFault, type SurveyOptions } from "../kv/driver.ts";
 import { Connection, type ConnectionOptions, sqlStateOf } from "./connection.ts";
 import type { Denials } from "./denials.ts";
 import { addressText, hostText, isLocal, type PostgresHost, serversOf } from "./socket.ts";

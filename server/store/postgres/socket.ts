@@ -13,7 +13,7 @@ import tls from "node:tls";
 import { addressesOf } from "../../../client/typescript/transport/resolver.ts";
 import { destroyWhenEnded, verifyingOptions } from "../../../client/typescript/transport/tls.ts";
 import { isSystemError } from "../../runtime/system_error.ts";
-import { KvFault } from "../kv/calls.ts";
+import { KvFault } from "../kv/driver.ts";
 
 const SSL_REQUEST = Uint8Array.of(0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f);
 const SSL_ACCEPTED = "S".charCodeAt(0);

@@ -120,7 +120,7 @@ where pg_class.oid = ${oid} and acl.grantee <> relowner`;
 }
 
 /**
- * Creates the table, and the function that implements `KvCalls.transact`. A function can change settings
+ * Creates the table, and the function that reads and writes it. A function can change settings
  * before it waits for a lock, and can read the head again after it has lost a race, which a plain statement
  * cannot. Daemons of two releases may share a database, so a changed function needs a new name.
  */
@@ -257,8 +257,8 @@ export interface ServerRow {
   readonly is_aurora: boolean;
   readonly version_number: number;
   /**
-   * The same for two addresses that lead to one server, such as two poolers. A connection to a pooler outlives
-   * a restart of the server, and so must read it again before each comparison.
+   * The same for two addresses that lead to one server, such as two poolers. A connection to a pooler
+   * outlives a restart of the server, and so must read it again before each comparison.
    */
   readonly started: string;
   readonly pid: number;
@@ -279,9 +279,9 @@ export const READ_VERSION = "select version()";
 export const PROBE_TIMELINE = "select pg_walfile_name(pg_current_wal_lsn())";
 
 /**
- * Lists the replicas that could be promoted. An ordinary role sees a row for each WAL sender, although without
- * its details. A logical sender, as for Debezium, belongs to a database. The names are those of backup tools,
- * and of Neon's storage.
+ * Lists the replicas that could be promoted. An ordinary role sees a row for each WAL sender, although
+ * without its details. A logical sender, as for Debezium, belongs to a database. The names are those of
+ * backup tools, and of Neon's storage.
  */
 export const LIST_REPLICAS = `
 select from pg_stat_replication sender join pg_stat_activity using (pid)

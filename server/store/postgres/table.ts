@@ -4,7 +4,7 @@
  *
  * @module
  */
-import type { KvFault } from "../kv/calls.ts";
+import type { KvFault } from "../kv/driver.ts";
 import { type Connection, sqlStateOf } from "./connection.ts";
 import * as sql from "./statements.ts";
 

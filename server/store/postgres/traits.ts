@@ -3,12 +3,11 @@
  *
  * @module
  */
-import type { KvTraits } from "../kv/calls.ts";
+import type { KvTraits } from "../kv/driver.ts";
 import { Keys } from "../kv/keys.ts";
 
 export const POSTGRES: KvTraits = {
   guarantee: "postgres",
-  hasLinearizableReads: false,
   // PostgreSQL drops no request, and a timeout costs a new connection, so an early retry gains nothing.
   timeoutMsMin: 1_500,
   outages: {

@@ -220,8 +220,7 @@ export function startOnEtcd(
     ...options,
     joinCluster: (context) =>
       joinThrough(context, {
-        calls: etcd.calls(name),
-        keys: etcdKeys(context.config.etcdPrefix),
+        driver: etcd.driver(etcd.calls(name), etcdKeys(context.config.etcdPrefix)),
         peer: peerAddressOf(context.config),
         isEncrypted: false,
         sizes,

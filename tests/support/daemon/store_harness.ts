@@ -7,16 +7,16 @@ import type { Fault } from "../../../client/protocol/codes.ts";
 import { Timers } from "../../../server/runtime/deadlines.ts";
 import { SILENT_LOG } from "../../../server/runtime/log.ts";
 import { LINK } from "../../../server/store/election.ts";
-import type { KvCalls } from "../../../server/store/kv/calls.ts";
+import type { KvDriver } from "../../../server/store/kv/driver.ts";
 import { Terms } from "../../../server/store/kv/terms.ts";
 import { KvJournal } from "../../../server/store/kv/journal.ts";
-import { Keys } from "../../../server/store/kv/keys.ts";
 import { LocalLockFiles } from "../../../server/store/directory/lock_files/lock_files.ts";
 import type { Effect, SessionId } from "../../../server/lock/commands.ts";
 import type { JournalRecord } from "../../../server/store/journal/records.ts";
 import { Replay } from "../../../server/store/journal/replay.ts";
 import { type Persistence, Store } from "../../../server/store/store.ts";
 import { FakeEtcd } from "../etcd/fake_etcd.ts";
+import { takeOver } from "../etcd/take_over.ts";
 import { FIXTURE_START_MS, LIBC, StoreFixture } from "./store_fixture.ts";
 
 const LIMITS = {
@@ -134,8 +134,7 @@ export class MemoryHarness extends StoreHarness {
 
 export interface KvHarnessOptions {
   /** Default: a fake etcd. */
-  readonly calls?: KvCalls;
-  readonly prefix?: string;
+  readonly driver?: KvDriver;
   readonly limits?: Partial<typeof LIMITS>;
   /** Whether {@link KvHarness.settle} also replaces the store by one that is restored from the journal. */
   readonly failsOver?: boolean;
@@ -145,16 +144,14 @@ export interface KvHarnessOptions {
 export class KvHarness extends StoreHarness {
   store!: Store;
   protected override readonly sessionParams = { graceMs: 10_000 };
-  readonly #calls: KvCalls;
-  readonly #keys: Keys;
+  readonly #driver: KvDriver;
   readonly #options: KvHarnessOptions;
   #journal!: KvJournal;
   #onCommitted: { readonly mark: number; resolve(): void } = { mark: 0, resolve() {} };
 
   private constructor(options: KvHarnessOptions) {
     super();
-    this.#calls = options.calls ?? new FakeEtcd().calls();
-    this.#keys = new Keys(options.prefix ?? "t/", "the test's keys");
+    this.#driver = options.driver ?? new FakeEtcd().driver();
     this.#options = options;
   }
 
@@ -165,18 +162,18 @@ export class KvHarness extends StoreHarness {
   }
 
   async #takeOver(): Promise<void> {
-    const [calls, keys, { clock, timers }, log] = [this.#calls, this.#keys, this, SILENT_LOG];
-    const terms = new Terms(calls, keys);
+    const [driver, { clock, timers }, log] = [this.#driver, this, SILENT_LOG];
+    const terms = new Terms(driver);
     const active = { ...LINK, term: crypto.randomUUID(), name: "active", host: "", port: 0, key: "" };
-    const won = (await terms.takeOver(await terms.read(), active, clock.wallMs()))!;
+    const won = (await takeOver(terms, active, { wallMs: clock.wallMs() }))!;
     const times = { stepDownMs: Infinity, availableMs: Infinity };
-    const journal = this.#journal = new KvJournal({ calls, keys, clock, log, won, ...times });
+    const journal = this.#journal = new KvJournal({ driver, clock, log, won, ...times });
     const persistence = {
-      guarantee: calls.traits.guarantee,
+      guarantee: driver.traits.guarantee,
       log,
       journal,
       recovered: await terms.replay(won),
-      damaged: (fault: string) => keys.damaged(fault),
+      damaged: (fault: string) => driver.keys.damaged(fault),
       epochMs: journal.epochMs,
       validForMs: 10_000,
       outage: undefined,
@@ -229,7 +226,7 @@ export class KvHarness extends StoreHarness {
 
   async [Symbol.asyncDispose](): Promise<void> {
     await this.#handOver();
-    this.#calls.close();
+    this.#driver.close();
   }
 }
 

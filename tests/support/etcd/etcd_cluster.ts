@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { KvFault } from "../../../server/store/kv/calls.ts";
+import { KvFault } from "../../../server/store/kv/driver.ts";
 import { GrpcCalls } from "../../../server/store/etcd/grpc_calls.ts";
 import { eventually } from "../eventually.ts";
 import type { NetNamespace } from "../faults/net_namespaces.ts";

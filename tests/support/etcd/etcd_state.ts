@@ -5,7 +5,7 @@
  */
 import type { EtcdState } from "../../../server/observe/etcd_health.ts";
 import type { EndpointStatus, MemberStatus } from "../../../server/store/etcd/member_status.ts";
-import { KvFault } from "../../../server/store/kv/calls.ts";
+import { KvFault } from "../../../server/store/kv/driver.ts";
 
 /** A member that does not respond. */
 export const DOWN = "down";

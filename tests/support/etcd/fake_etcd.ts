@@ -4,18 +4,18 @@
  * @module
  */
 import { Buffer } from "node:buffer";
-import { ETCD } from "../../../server/store/etcd/traits.ts";
-import {
-  type Entry,
-  type KvCalls,
-  KvFault,
-  type KvTraits,
-  type Operation,
-  type Outcome,
-  type Page,
-  type PageQuery,
-  type Transaction,
-} from "../../../server/store/kv/calls.ts";
+import { EtcdDriver } from "../../../server/store/etcd/etcd_driver.ts";
+import { ETCD, etcdKeys } from "../../../server/store/etcd/traits.ts";
+import type {
+  EtcdCalls,
+  Operation,
+  Outcome,
+  Page,
+  PageQuery,
+  Transaction,
+} from "../../../server/store/etcd/transactions.ts";
+import { type Entry, type KvDriver, KvFault, type KvTraits } from "../../../server/store/kv/driver.ts";
+import type { Keys } from "../../../server/store/kv/keys.ts";
 import { yieldEventLoop } from "../event_loop.ts";
 
 /** The fault to inject into a transaction. "denied" rejects it because of missing permissions. */
@@ -23,6 +23,8 @@ export type TransactionFault = "fine" | "response-lost" | "request-lost" | "deni
 
 /** etcd's default `--max-request-bytes`. */
 const REQUEST_BYTES_MAX = 1.5 * 2 ** 20;
+
+export const KEYS = etcdKeys("distrilock/");
 
 /** The simulated cluster. */
 export class FakeEtcd {
@@ -47,10 +49,13 @@ export class FakeEtcd {
     return { [Symbol.dispose]: resolve };
   }
 
+  driver(calls: EtcdCalls = this.calls(), keys: Keys = KEYS): KvDriver {
+    return new EtcdDriver(calls, keys);
+  }
+
   /** Creates a client for one daemon. */
-  calls(client = ""): KvCalls {
+  calls(client = ""): EtcdCalls {
     return {
-      traits: this.traits,
       transact: async (transaction) => {
         await this.#travel();
         if (this.#stall && (this.#stall.client ?? client) === client) await this.#stall.ended;

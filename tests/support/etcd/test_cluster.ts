@@ -5,15 +5,14 @@
  */
 import { type Log, type LogFields, SILENT_LOG } from "../../../server/runtime/log.ts";
 import type { ActiveDaemon } from "../../../server/store/election.ts";
-import { etcdKeys } from "../../../server/store/etcd/traits.ts";
 import { decodeValue, encodeValue } from "../../../server/store/kv/keys.ts";
 import { type FakeClusterOptions, type StartedDaemon, startOnEtcd } from "../daemon/daemon.ts";
 import { eventually } from "../eventually.ts";
-import { FakeEtcd } from "./fake_etcd.ts";
+import { FakeEtcd, KEYS } from "./fake_etcd.ts";
 import { Relay } from "../faults/relay.ts";
 import { RestPeer } from "../daemon/rest_peer.ts";
 
-export const KEYS = etcdKeys("distrilock/");
+export { KEYS };
 
 /** Daemons that share an etcd and a log. The first one to start is active. */
 export class TestCluster extends AsyncDisposableStack {

@@ -4,18 +4,31 @@
  * @module
  */
 import {
-  hasIdentityChanged,
-  identityOf,
-  type KvCalls,
-  KvFault,
-  type KvTraits,
+  type EtcdCalls,
+  get,
+  type Operation,
   type Outcome,
   type Page,
   type PageQuery,
+  put,
   type Transaction,
-} from "../../../server/store/kv/calls.ts";
+} from "../../../server/store/etcd/transactions.ts";
+import {
+  type Commit,
+  type KvDriver,
+  KvFault,
+  type KvTraits,
+  type ListKeys,
+  outcomeOfMismatch,
+  overtaken,
+} from "../../../server/store/kv/driver.ts";
+import { type DatabaseIdentity, hasIdentityChanged } from "../../../server/store/kv/identity.ts";
+import type { Keys } from "../../../server/store/kv/keys.ts";
 import { POSTGRES } from "../../../server/store/postgres/traits.ts";
-import { FakeEtcd } from "../etcd/fake_etcd.ts";
+import { FakeEtcd, KEYS } from "../etcd/fake_etcd.ts";
+
+/** Like the table's function, it can also compare the database's identity. */
+type IdentifiedTransaction = Transaction & { readonly identity?: DatabaseIdentity | undefined };
 
 export class FakePostgres extends FakeEtcd {
   override traits: KvTraits = POSTGRES;
@@ -24,21 +37,66 @@ export class FakePostgres extends FakeEtcd {
   acknowledgedRevision = this.revision;
   /** While true, a commit becomes visible, but its wait for the replica is cancelled. */
   cancelsCommits = false;
-
   hasReplica = false;
 
-  override calls(client?: string): KvCalls {
-    const servers = {
-      address: "postgres:5432",
-      otherAddresses: () => Promise.resolve([]),
-      hasReplica: () => Promise.resolve(this.hasReplica),
-      survey: () => Promise.resolve(new Map()),
-      leave() {},
+  override driver(calls: EtcdCalls = this.calls(), keys: Keys = KEYS): KvDriver {
+    const { head: key } = keys;
+    const transact = (transaction: IdentifiedTransaction, timeoutMs?: number) =>
+      calls.transact(transaction, timeoutMs);
+    const listIn = (identity?: DatabaseIdentity): ListKeys => async (range, limit) => {
+      const page: Page & DatabaseIdentity = await calls.list({ ...range, limit });
+      if (identity && hasIdentityChanged(identity, page)) throw overtaken();
+      return page.entries;
     };
-    return { ...super.calls(client), servers };
+    const replace = ({ identity, expected, head, entry, drop }: Commit, timeoutMs?: number) => {
+      const then: Operation[] = [put(key, head), ...entry ? [put(entry.key, entry.value)] : []];
+      if (drop) then.push({ do: "delete", ...drop });
+      return transact({ identity, when: [{ key, value: expected }], then, otherwise: [get(key)] }, timeoutMs);
+    };
+    const reads = [key, keys.active, keys.floor].map(get);
+    return {
+      traits: this.traits,
+      keys,
+      async read(timeoutMs) {
+        const { found, clusterId, timeline } = await transact(
+          { when: [], then: reads, otherwise: [] },
+          timeoutMs,
+        );
+        const [[head, active, floor], identity] = [found.map((entry) => entry?.value), {
+          clusterId,
+          timeline,
+        }];
+        return { identity, head, active, floor, list: listIn(identity) };
+      },
+      takeOver: async (takeover) =>
+        (await replace(takeover)).succeeded ? listIn(takeover.identity) : undefined,
+      async commit(commit, timeoutMs) {
+        const outcome = await replace(commit, timeoutMs);
+        return outcome.succeeded
+          ? "acknowledged"
+          : outcomeOfMismatch(commit, outcome, outcome.found[0]?.value);
+      },
+      list: listIn(),
+      async set(key, value, identity) {
+        const then: Operation[] = [value ? put(key, value) : { do: "delete", key }];
+        return (await transact({ identity, when: [], then, otherwise: [] })).succeeded;
+      },
+      servers: {
+        address: "postgres:5432",
+        otherAddresses: () => Promise.resolve([]),
+        hasReplica: () => Promise.resolve(this.hasReplica),
+        survey: () => Promise.resolve(new Map()),
+        leave() {},
+      },
+      close() {},
+    };
   }
 
-  override transact(transaction: Transaction): Outcome {
+  get #identity(): DatabaseIdentity {
+    return { clusterId: this.clusterId, timeline: this.timeline };
+  }
+
+  override transact(transaction: IdentifiedTransaction): Outcome {
     const { identity, otherwise } = transaction;
     const { revision } = this;
     const isExpected = !identity || !hasIdentityChanged(identity, this);
@@ -47,11 +105,11 @@ export class FakePostgres extends FakeEtcd {
       if (this.cancelsCommits) throw new KvFault("cancelled", { ambiguous: true, reason: "unreplicated" });
       this.acknowledgedRevision = this.revision;
     }
-    return { ...outcome, succeeded: isExpected && outcome.succeeded, revision: 0, ...identityOf(this) };
+    return { ...outcome, succeeded: isExpected && outcome.succeeded, ...this.#identity };
   }
 
   override list(query: PageQuery): Page {
-    return { ...super.list({ ...query, revision: 0 }), revision: 0, ...identityOf(this) };
+    return { ...super.list(query), ...this.#identity };
   }
 
   /**
@@ -61,7 +119,7 @@ export class FakePostgres extends FakeEtcd {
   promote(revision = this.acknowledgedRevision): FakePostgres {
     const former = new FakePostgres();
     for (const key of this.keys()) former.set(key, this.get(key)!.value);
-    Object.assign(former, identityOf(this), { traits: this.traits, cancelsCommits: true });
+    Object.assign(former, this.#identity, { traits: this.traits, cancelsCommits: true });
     this.rollBack(revision);
     this.acknowledgedRevision = this.revision;
     this.timeline++;

@@ -6,7 +6,8 @@
 import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { type Client, connect } from "../../../../client/mod.ts";
 import { runDoctor } from "../../../../server/cli/doctor.ts";
-import { KvFault, put } from "../../../../server/store/kv/calls.ts";
+import { put } from "../../../../server/store/etcd/transactions.ts";
+import { KvFault } from "../../../../server/store/kv/driver.ts";
 import { GrpcCalls } from "../../../../server/store/etcd/grpc_calls.ts";
 import { hasOpenssl } from "../../../support/daemon/certificates.ts";
 import { startCommand } from "../../../support/daemon/command.ts";

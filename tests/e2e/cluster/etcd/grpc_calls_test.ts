@@ -1,7 +1,8 @@
 import { deepEqual, equal, rejects } from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { EtcdProbe } from "../../../../server/observe/etcd_probe.ts";
-import { get, KvFault, put } from "../../../../server/store/kv/calls.ts";
+import { get, put } from "../../../../server/store/etcd/transactions.ts";
+import { KvFault } from "../../../../server/store/kv/driver.ts";
 import { GrpcCalls } from "../../../../server/store/etcd/grpc_calls.ts";
 import { EtcdCluster, NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
 import { eventually } from "../../../support/eventually.ts";

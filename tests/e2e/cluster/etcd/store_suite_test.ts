@@ -1,3 +1,5 @@
+import { EtcdDriver } from "../../../../server/store/etcd/etcd_driver.ts";
+import { etcdKeys } from "../../../../server/store/etcd/traits.ts";
 import { GrpcCalls } from "../../../../server/store/etcd/grpc_calls.ts";
 import { STORE_SCENARIOS } from "../../../conformance/store_suite.ts";
 import { EtcdCluster, NO_ETCD } from "../../../support/etcd/etcd_cluster.ts";
@@ -12,7 +14,8 @@ Deno.test({
     for (const [index, [name, scenario]] of Object.entries(STORE_SCENARIOS).entries()) {
       await test.step(name, async () => {
         const calls = new GrpcCalls({ endpoints: cluster.urls.split(","), callMs: 2_000 });
-        await using fixture = await KvHarness.open({ prefix: `t${index}/`, calls, failsOver: true });
+        const driver = new EtcdDriver(calls, etcdKeys(`t${index}/`));
+        await using fixture = await KvHarness.open({ driver, failsOver: true });
         await runStoreScenario(fixture, scenario);
       });
     }

@@ -5,7 +5,7 @@ import { once } from "node:events";
 import { type AddressInfo, createServer } from "node:net";
 import { dirname } from "node:path";
 import postgres from "postgres";
-import { get, identityOf, type KvCalls, orFault, put } from "../../../../server/store/kv/calls.ts";
+import { type KvDriver, orFault } from "../../../../server/store/kv/driver.ts";
 import { checkSolePrimary } from "../../../../server/store/kv/rivals.ts";
 import { postgresWarnings } from "../../../../server/observe/postgres_health.ts";
 import { eventually } from "../../../support/eventually.ts";
@@ -26,19 +26,14 @@ import {
 const ignore = NO_POSTGRES !== undefined || PGBOUNCER === undefined;
 const WAITING = "from pg_stat_activity where wait_event = 'SyncRep'";
 
-const read = (calls: KvCalls, key = "head") => calls.transact({ when: [], then: [get(key)], otherwise: [] });
-
-/** Replaces the head, which is missing if `before` is undefined. */
-function swap(calls: KvCalls, before: string | undefined, after: string, timeoutMs?: number) {
-  const when = [{ key: "head", value: before === undefined ? undefined : Buffer.from(before) }];
-  return calls.transact(
-    { when, then: [put("head", Buffer.from(after))], otherwise: [get("head")] },
-    timeoutMs,
-  );
+/** Replaces the head of any database. The head is missing if `before` is undefined. */
+function swap(calls: KvDriver, before: string | undefined, after: string, timeoutMs = 2_000, identity = {}) {
+  const expected = before === undefined ? undefined : Buffer.from(before);
+  return calls.commit({ identity, expected, head: Buffer.from(after) }, timeoutMs);
 }
 
-async function headOf(calls: KvCalls): Promise<string> {
-  return `${(await read(calls)).found[0]?.value}`;
+async function headOf(calls: KvDriver): Promise<string> {
+  return `${(await calls.read()).head}`;
 }
 
 Deno.test(
@@ -54,9 +49,14 @@ Deno.test(
       const outcomes = await Promise.all(
         clients.map((calls, index) => swap(calls, head, `${round}.${index}`, 5_000)),
       );
-      equal(outcomes.filter(({ succeeded }) => succeeded).length, 1);
-      head = `${round}.${outcomes.findIndex(({ succeeded }) => succeeded)}`;
-      for (const { succeeded, found } of outcomes) if (!succeeded) equal(`${found[0]?.value}`, head);
+      equal(outcomes.filter((outcome) => outcome === "acknowledged").length, 1);
+      const winner = `${round}.${outcomes.indexOf("acknowledged")}`;
+      equal(await headOf(clients[0]!), winner);
+      // Those that lose the race for one and the same head must see the winner's.
+      const { identity } = await clients[0]!.read();
+      head = `${winner} again`;
+      const repeats = await Promise.all(clients.map((calls) => swap(calls, winner, head!, 5_000, identity)));
+      deepEqual(repeats.toSorted(), ["acknowledged", ...Array(5).fill("visible")]);
     }
   },
 );
@@ -113,21 +113,23 @@ Deno.test("[smoke:postgres] a commit that its synchronous replica has not confir
 Deno.test("a write is refused on another timeline, or in another table", { ignore }, async () => {
   await using pair = await PostgresPair.create({ isSynchronous: true });
   using calls = openCalls(pair.url);
-  const identity = identityOf(await swap(calls, undefined, "first"));
-  const write = (expected: typeof identity) =>
-    calls.transact({ identity: expected, when: [], then: [put("other", Buffer.from("x"))], otherwise: [] });
+  await swap(calls, undefined, "first");
+  const before = await calls.read();
+  const others = { key: "other", end: "otherz" };
+  const write = (expected: typeof before.identity) => calls.set("other", Buffer.from("x"), expected);
   await pair.primary.crash();
   await pair.promote();
-  const refused = await write(identity);
-  deepEqual([refused.succeeded, identityOf(refused)], [false, { ...identity, timeline: 2 }]);
-  deepEqual(identityOf(await calls.list({ key: "x", end: "y", limit: 1 })), identityOf(refused));
-  equal((await read(calls, "other")).found[0], undefined);
-  ok((await write(identityOf(refused))).succeeded);
+  equal(await write(before.identity), false);
+  equal(await swap(calls, "first", "second", 2_000, before.identity), "replaced");
+  const { identity, list } = await calls.read();
+  deepEqual(identity, { ...before.identity, timeline: 2 });
+  await rejects(before.list(others, 1), { reason: "compacted" });
+  deepEqual(await list(others, 1), []);
+  ok(await write(identity));
 
   await runSql(pair.primary.url, "drop table distrilock");
-  const recreated = await write(identityOf(refused));
-  equal(recreated.succeeded, false);
-  notEqual(recreated.clusterId, identity.clusterId);
+  equal(await write(identity), false);
+  notEqual((await calls.read()).identity.clusterId, identity.clusterId);
 });
 
 Deno.test(
@@ -165,7 +167,7 @@ Deno.test(
       await sql.unsafe("begin; update distrilock set value = 'abandoned'");
       await rejects(swap(calls, "first", "second"), /another session has locked the table/);
       const second = await orFault(() => swap(calls, "first", "second"));
-      equal("succeeded" in second && second.succeeded, isOwn);
+      equal(second === "acknowledged", isOwn);
       await sql.end({ timeout: 0 });
     }
   },
@@ -212,7 +214,7 @@ Deno.test("a client leaves a deposed primary once its address leads to the new o
   await calls.connect();
   await pair.promote();
   await rejects(swap(calls, "first", "second"), { reason: "unreplicated" });
-  equal((await swap(calls, "first", "second")).timeline, 2);
+  equal((await calls.read()).identity.timeline, 2);
 });
 
 Deno.test("a table in a later schema is used, although its function is missing", { ignore }, async () => {
@@ -235,7 +237,7 @@ Deno.test(
     using calls = openCalls(
       `${urlOf([{ host: "127.0.0.1", port: (server.address() as AddressInfo).port }])}?sslmode=disable`,
     );
-    await rejects(read(calls), /unsupported response .* use a password/);
+    await rejects(calls.read(), /unsupported response .* use a password/);
     await once(server.close(), "close");
   },
 );

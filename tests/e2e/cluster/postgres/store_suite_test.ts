@@ -12,10 +12,10 @@ Deno.test({
   async fn(test) {
     await using server = await PostgresServer.create();
     await using pooler = await startPgBouncer(server);
-    for (const [index, [name, scenario]] of Object.entries(STORE_SCENARIOS).entries()) {
+    for (const [name, scenario] of Object.entries(STORE_SCENARIOS)) {
       await test.step(name, async () => {
-        const calls = openCalls(pooler.url);
-        await using fixture = await KvHarness.open({ prefix: `t${index}/`, calls, failsOver: true });
+        await server.query("drop table if exists distrilock");
+        await using fixture = await KvHarness.open({ driver: openCalls(pooler.url), failsOver: true });
         await runStoreScenario(fixture, scenario);
       });
     }

@@ -212,13 +212,13 @@ for (const [what, damage] of Object.entries(DAMAGE)) {
     const { token } = await old.rest.acquire({ name: "damaged" });
     await old.daemon.stop();
     // An intact journal needs no repair. Then damage the head, or the chunk with the second lock.
-    equal(await repairKv(etcd.calls(), KEYS, SYSTEM_CLOCK), undefined);
+    equal(await repairKv(etcd.driver(), SYSTEM_CLOCK), undefined);
     damage(etcd, etcd.keys().find((key) => Buffer.from(etcd.get(key)!.value).includes('"damaged"'))!);
     const { rest, url } = await cluster.start();
     match(`${(await cluster.logged("store.journal_damaged")).finding}`, /Run "distrilock repair"/);
     const refused = await rest.request("POST /v1/locks", { body: { name: "damaged" } });
     deepEqual([refused.status, /is damaged/.test(refused.body.detail)], [503, true]);
-    ok(await repairKv(etcd.calls(), KEYS, SYSTEM_CLOCK));
+    ok(await repairKv(etcd.driver(), SYSTEM_CLOCK));
     await eventually("the daemon is ready", async () => (await rest.request("GET /readyz")).status === 200);
     await endPause(url);
     ok((await rest.acquire({ name: "new" })).token > token);
@@ -229,15 +229,15 @@ for (const [what, damage] of Object.entries(DAMAGE)) {
 Deno.test("[I-2] repair --tokens-above applies from the next term, and never lowers the floor", async () => {
   await using cluster = new TestCluster();
   const [old, next] = [await cluster.start(), await cluster.start()];
-  await repairKv(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, { tokensAbove: 2 ** 50 });
-  await repairKv(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, { tokensAbove: 1 });
+  await repairKv(cluster.etcd.driver(), SYSTEM_CLOCK, { tokensAbove: 2 ** 50 });
+  await repairKv(cluster.etcd.driver(), SYSTEM_CLOCK, { tokensAbove: 1 });
   await old.daemon.drain();
   equal((await next.rest.acquire({ name: "a" })).token, 2 ** 50 + 1);
 });
 
 Deno.test("[I-2] repair --tokens-above works on an empty etcd", async () => {
   await using cluster = new TestCluster();
-  equal(await repairKv(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, { tokensAbove: 2 ** 50 }), undefined);
+  equal(await repairKv(cluster.etcd.driver(), SYSTEM_CLOCK, { tokensAbove: 2 ** 50 }), undefined);
   const { rest } = await cluster.start();
   equal((await rest.acquire({ name: "a" })).token, 2 ** 50 + 1);
 });
@@ -255,7 +255,7 @@ Deno.test("[I-21] a repair keeps the locks that the active daemon grants meanwhi
     if (transaction.when.length > 0) late ??= await rest.acquire({ name: "late" });
     return await calls.transact(transaction);
   };
-  await repairKv({ ...calls, transact }, KEYS, SYSTEM_CLOCK);
+  await repairKv(etcd.driver({ ...calls, transact }), SYSTEM_CLOCK);
   await eventually(
     "the daemon has restored the journal",
     () => cluster.log.filter(({ event }) => event === "cluster.active")[1],

@@ -10,7 +10,7 @@ import { Service } from "../../../../server/service.ts";
 import { Leases } from "../../../../server/session/leases.ts";
 import { Sessions } from "../../../../server/session/sessions.ts";
 import { LINK } from "../../../../server/store/election.ts";
-import { KvFault } from "../../../../server/store/kv/calls.ts";
+import { KvFault } from "../../../../server/store/kv/driver.ts";
 import { Terms } from "../../../../server/store/kv/terms.ts";
 import { KvJournal } from "../../../../server/store/kv/journal.ts";
 import { decodeValue, encodeValue, type Head } from "../../../../server/store/kv/keys.ts";
@@ -20,6 +20,7 @@ import { Store } from "../../../../server/store/store.ts";
 import { eventually } from "../../../support/eventually.ts";
 import type { FakeEtcd } from "../../../support/etcd/fake_etcd.ts";
 import type { RestPeer } from "../../../support/daemon/rest_peer.ts";
+import { takeOver } from "../../../support/etcd/take_over.ts";
 import { KEYS, TestCluster } from "../../../support/etcd/test_cluster.ts";
 
 /** A daemon that nobody can reach. */
@@ -54,11 +55,11 @@ function untilReady(rest: RestPeer): Promise<unknown> {
 
 /** Appends records to the journal, in a term of its own. */
 async function append(etcd: FakeEtcd, records: readonly JournalRecord[]): Promise<void> {
-  const calls = etcd.calls();
-  const terms = new Terms(calls, KEYS);
-  const won = (await terms.takeOver(await terms.read(), GHOST, Date.now()))!;
+  const driver = etcd.driver();
+  const terms = new Terms(driver);
+  const won = (await takeOver(terms, GHOST))!;
   const times = { stepDownMs: Infinity, availableMs: Infinity };
-  const journal = new KvJournal({ calls, keys: KEYS, clock: SYSTEM_CLOCK, log: SILENT_LOG, won, ...times });
+  const journal = new KvJournal({ driver, clock: SYSTEM_CLOCK, log: SILENT_LOG, won, ...times });
   journal.append(records);
   await journal.release();
 }
@@ -145,7 +146,7 @@ Deno.test("[I-21] a journal with conflicting locks is reported as damage, and re
   const { etcd } = cluster;
   const old = await cluster.start();
   const older = await old.rest.acquire({ name: "payroll", ttl: "1h" });
-  const terms = new Terms(etcd.calls(), KEYS);
+  const terms = new Terms(etcd.driver());
   const recordsOfOlder = [...(await terms.replay((await terms.read()).stored!)).records()];
   await old.rest.release(older);
   const newer = await old.rest.acquire({ name: "payroll", ttl: "1h" });
@@ -158,7 +159,7 @@ Deno.test("[I-21] a journal with conflicting locks is reported as damage, and re
   match(refused.body.detail, /is damaged: two of its locks conflict.* Run "distrilock repair"/);
   equal(refused.body.detail.includes("payroll"), false, "the error reveals no lock name");
 
-  equal((await repairKv(etcd.calls(), KEYS, SYSTEM_CLOCK))?.kept, 1);
+  equal((await repairKv(etcd.driver(), SYSTEM_CLOCK))?.kept, 1);
   await cluster.logged("store.recovery");
   const { body: { held } } = await rest.request("GET /v1/who?name=payroll");
   deepEqual(held.map(({ session }: { session: string }) => session), [newer.lock.split(".")[0]]);
@@ -191,7 +192,7 @@ Deno.test("a replay that fails leaves no unhandled rejection of the page that it
   await using cluster = new TestCluster();
   const { etcd } = cluster;
   await append(etcd, valueRecords(3_000));
-  const terms = new Terms(etcd.calls(), KEYS);
+  const terms = new Terms(etcd.driver());
   const { stored } = await terms.read();
   const pause = () => {
     etcd.isDown = true;
@@ -224,8 +225,8 @@ for (const isRestoring of [true, undefined] as const) {
     await using cluster = new TestCluster();
     const { etcd } = cluster;
     await append(etcd, valueRecords(20_000));
-    const terms = new Terms(etcd.calls(), KEYS);
-    const { head } = (await terms.takeOver(await terms.read(), GHOST, Date.now()))!;
+    const terms = new Terms(etcd.driver());
+    const { head } = (await takeOver(terms, GHOST))!;
     if (!isRestoring) etcd.set(KEYS.head, encodeValue({ ...head, isRestoring }));
 
     // Starting takes 3 s unless the daemon can serve. It would take over after 1 s, or after 5 s.
@@ -268,7 +269,7 @@ Deno.test("[I-21] without a head, repair finds the locks of a journal that has b
   }
   etcd.set(KEYS.head);
 
-  equal((await repairKv(etcd.calls(), KEYS, SYSTEM_CLOCK))?.kept, 1);
+  equal((await repairKv(etcd.driver(), SYSTEM_CLOCK))?.kept, 1);
 });
 
 Deno.test("a journal that is as large as its last snapshot is not compacted again, even after a takeover", async () => {

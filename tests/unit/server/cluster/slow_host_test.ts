@@ -3,7 +3,7 @@ import { deepEqual, equal } from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "../../../../client/mod.ts";
 import type { HostSpeed } from "../../../../server/observe/host_condition.ts";
-import { KvFault } from "../../../../server/store/kv/calls.ts";
+import { KvFault } from "../../../../server/store/kv/driver.ts";
 import { TestCluster } from "../../../support/etcd/test_cluster.ts";
 import { eventually } from "../../../support/eventually.ts";
 import { UnstalledClock } from "../../../support/load_proof_time.ts";

@@ -5,6 +5,7 @@ import type { Clock } from "../../../../server/runtime/clock.ts";
 import { LINK } from "../../../../server/store/election.ts";
 import { encodeValue } from "../../../../server/store/kv/keys.ts";
 import { Terms } from "../../../../server/store/kv/terms.ts";
+import { takeOver } from "../../../support/etcd/take_over.ts";
 import { KEYS, TestCluster } from "../../../support/etcd/test_cluster.ts";
 import { eventually } from "../../../support/eventually.ts";
 import { freePorts } from "../../../support/ports.ts";
@@ -42,10 +43,10 @@ Deno.test("the takeover delay is reset once one daemon has served for 10 s", () 
 
 /** Lets a daemon that never responds take over, and resolves to the time until it is replaced. */
 async function depose(cluster: TestCluster, clock: Clock): Promise<number> {
-  const terms = new Terms(cluster.etcd.calls(), KEYS);
+  const terms = new Terms(cluster.etcd.driver());
   const term = crypto.randomUUID();
   const silent = { ...LINK, term, name: "silent", host: "127.0.0.1", port: 1, key: "" };
-  await eventually("it takes over", async () => await terms.takeOver(await terms.read(), silent, Date.now()));
+  await eventually("it takes over", async () => await takeOver(terms, silent));
   const sinceMs = clock.now();
   await eventually("it is replaced", () => cluster.active.term !== term, 20_000);
   return clock.now() - sinceMs;

@@ -4,20 +4,19 @@ import { connect } from "../../../../client/mod.ts";
 import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
 import { repairingDaemon } from "../../../../server/store/election.ts";
 import { FORMAT } from "../../../../server/store/journal/format.ts";
-import { KvFault } from "../../../../server/store/kv/calls.ts";
+import { KvFault } from "../../../../server/store/kv/driver.ts";
 import type { Head } from "../../../../server/store/kv/keys.ts";
-import { Lineage } from "../../../../server/store/kv/lineage.ts";
+import { accept, findLoss, type Lineage } from "../../../../server/store/kv/failover/lineage.ts";
 import { isKvDamaged, repairKv } from "../../../../server/store/kv/repair.ts";
 import { Terms } from "../../../../server/store/kv/terms.ts";
-import { POSTGRES } from "../../../../server/store/postgres/traits.ts";
 import { startOnEtcd } from "../../../support/daemon/daemon.ts";
 import { withLimit } from "../../../support/daemon/limits.ts";
 import { RestPeer } from "../../../support/daemon/rest_peer.ts";
-import { KEYS } from "../../../support/etcd/test_cluster.ts";
+import { takeOver } from "../../../support/etcd/take_over.ts";
 import { eventually, pause } from "../../../support/eventually.ts";
 import { FakePostgres } from "../../../support/postgres/fake_postgres.ts";
 
-const LOSSLESS = { ...POSTGRES, hasLosslessFailover: true };
+const NEW: Lineage = { formerClusters: [], repairedAtMs: 0 };
 const at = (timeline: number, clusterId = "a") => ({ clusterId, timeline });
 
 function headOf(fields: Partial<Head> = {}): Head {
@@ -38,39 +37,28 @@ function headOf(fields: Partial<Head> = {}): Head {
 Deno.test("[P-176] only a later timeline of the same table, with the option on both sides, is no loss", () => {
   const declared = headOf({ timeline: 2, hasLosslessFailover: true });
   const cases = [
-    [LOSSLESS, declared, at(3), undefined],
-    [POSTGRES, declared, at(2), undefined],
-    [POSTGRES, declared, at(3), "failover"],
-    [LOSSLESS, headOf(), at(2), "failover"],
-    [LOSSLESS, declared, at(1), "failover"],
-    [LOSSLESS, declared, at(3, "b"), "rollback"],
+    [true, declared, at(3), undefined],
+    [false, declared, at(2), undefined],
+    [false, declared, at(3), "failover"],
+    [true, headOf(), at(2), "failover"],
+    [true, declared, at(1), "failover"],
+    [true, declared, at(3, "b"), "rollback"],
   ] as const;
-  for (const [index, [traits, head, identity, cause]] of cases.entries()) {
-    const lineage = new Lineage(traits);
-    ok(lineage.accept(identity, head));
-    equal(lineage.findLoss(identity, head)?.cause, cause, `case ${index}`);
+  for (const [index, [hasOption, head, identity, cause]] of cases.entries()) {
+    equal(findLoss(accept(NEW, identity, head)!, identity, head, hasOption)?.cause, cause, `case ${index}`);
   }
-});
-
-Deno.test("only a head that is known to have been acknowledged proves a rollback", () => {
-  const lineage = new Lineage(LOSSLESS);
-  lineage.accept(at(1), undefined);
-  lineage.onRead(headOf({ sequence: 8, acknowledged: { term: "t", sequence: 5, token: 9 } }));
-  equal(lineage.findLoss(at(1), headOf({ sequence: 5 })), undefined);
-  equal(lineage.findLoss(at(1), headOf({ sequence: 4 }))?.cause, "rollback");
 });
 
 Deno.test("[P-176] a former database is refused until it has a later repair", () => {
   for (const successor of [at(2), at(1, "b")]) {
-    const lineage = new Lineage(POSTGRES);
-    ok(lineage.accept(at(1), headOf({ repairedAtMs: 1 })));
-    ok(lineage.accept(successor, headOf({ ...successor, repairedAtMs: 2 })));
-    deepEqual([1, 2, 3, 3].map((repairedAtMs) => lineage.accept(at(1), headOf({ repairedAtMs }))), [
-      false,
-      false,
-      true,
-      true,
-    ]);
+    let lineage = accept(NEW, at(1), headOf({ repairedAtMs: 1 }))!;
+    lineage = accept(lineage, successor, headOf({ ...successor, repairedAtMs: 2 }))!;
+    const isAccepted = (repairedAtMs: number) => {
+      const next = accept(lineage, at(1), headOf({ repairedAtMs }));
+      lineage = next ?? lineage;
+      return next !== undefined;
+    };
+    deepEqual([1, 2, 3, 3].map(isAccepted), [false, false, true, true]);
   }
 });
 
@@ -117,21 +105,21 @@ Deno.test("a primary that only answers reads confirms no response, and counts as
 });
 
 Deno.test("a takeover passes on what is known to have been acknowledged", async () => {
-  const terms = new Terms((await withJournal()).calls(), KEYS);
+  const terms = new Terms((await withJournal()).driver());
   const state = await terms.read();
-  const { head } = (await terms.takeOver(state, repairingDaemon(), Date.now()))!;
+  const { head } = (await takeOver(terms, repairingDaemon(), { state }))!;
   equal(head.acknowledged?.sequence, state.stored!.head.sequence - 1);
 });
 
 Deno.test("a replay fails, and reports no damage, if the journal is compacted or fails over meanwhile", async () => {
   const changes = [
-    (postgres: FakePostgres) => repairKv(postgres.calls(), KEYS, SYSTEM_CLOCK, { cause: "rollback" }),
+    (postgres: FakePostgres) => repairKv(postgres.driver(), SYSTEM_CLOCK, { cause: "rollback" }),
     (postgres: FakePostgres) => postgres.promote(),
   ];
   for (const change of changes) {
     const postgres = await withJournal();
-    const terms = new Terms(postgres.calls(), KEYS);
-    const won = (await terms.takeOver(await terms.read(), repairingDaemon(), Date.now()))!;
+    const terms = new Terms(postgres.driver());
+    const won = (await takeOver(terms, repairingDaemon()))!;
     await change(postgres);
     await rejects(terms.replay(won), (error) => error instanceof KvFault && error.reason === "compacted");
   }
@@ -142,23 +130,23 @@ Deno.test("doctor reads the journal again if a snapshot has overtaken it", async
   const calls = postgres.calls();
   let snapshot: Promise<unknown> | undefined;
   const list: typeof calls.list = async (query) => {
-    await (snapshot ??= repairKv(calls, KEYS, SYSTEM_CLOCK, { cause: "rollback" }));
+    await (snapshot ??= repairKv(postgres.driver(), SYSTEM_CLOCK, { cause: "rollback" }));
     return await calls.list(query);
   };
-  equal(await isKvDamaged({ ...calls, list }, KEYS, SYSTEM_CLOCK), false);
+  equal(await isKvDamaged(postgres.driver({ ...calls, list }), SYSTEM_CLOCK), false);
 });
 
 Deno.test("a takeover fails if the database has failed over since its read", async () => {
   const postgres = await withJournal();
-  const terms = new Terms(postgres.calls(), KEYS);
+  const terms = new Terms(postgres.driver());
   const state = await terms.read();
   postgres.promote();
-  equal(await terms.takeOver(state, repairingDaemon(), Date.now()), undefined);
+  equal(await takeOver(terms, repairingDaemon(), { state }), undefined);
 });
 
 Deno.test("[I-2] tokens that an operator has raised keep rising when a replica lacks their grants", async () => {
   const postgres = await withJournal();
-  await repairKv(postgres.calls(), KEYS, SYSTEM_CLOCK, { tokensAbove: 10 ** 15 });
+  await repairKv(postgres.driver(), SYSTEM_CLOCK, { tokensAbove: 10 ** 15 });
   const { revision } = postgres;
   let lastToken = 0;
   // Each of the promoted replicas has the operator's floor, and nothing that came after it.

@@ -1,10 +1,13 @@
-// Each condition of the guard and of the proof in docs/internals/design/postgres.md [P-176].
+// The guard and the proof, in the cases that tests/sim/interleavings_test.ts has no clocks or texts for
+// [P-176].
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { FORMAT } from "../../../../server/store/journal/format.ts";
-import { Guards } from "../../../../server/store/kv/guard.ts";
+import { stampOf } from "../../../../server/store/kv/failover/heads.ts";
+import { type Action, type Event, step } from "../../../../server/store/kv/failover/machine.ts";
+import { afterRead, afterSend, claimOf, survivorOf } from "../../../../server/store/kv/failover/proof.ts";
+import { initialState } from "../../../../server/store/kv/failover/state.ts";
 import { JournalCopy } from "../../../../server/store/kv/journal_copy.ts";
 import type { Head } from "../../../../server/store/kv/keys.ts";
-import { Survivor } from "../../../../server/store/kv/survivor.ts";
 
 const GUARD = { ms: 15_000, standbys: ["listed"] };
 const DAY_MS = 86_400_000;
@@ -15,6 +18,32 @@ function headOf(fields: Partial<Head> = {}): Head {
   return { ...FORMAT, ...at(1), ...position, term: "t", daemon: "active", guard: GUARD, ...fields };
 }
 
+/** One daemon's state machine. Each event returns its last action. */
+class Machine {
+  state;
+
+  constructor(daemon: string, hasLosslessFailover = false) {
+    this.state = initialState({
+      daemon,
+      name: daemon,
+      graceMs: 30_000,
+      hasReplicas: true,
+      hasLosslessFailover,
+    });
+  }
+
+  on(event: Event, ms = 0): Action | undefined {
+    const { state, actions } = step(this.state, event, { ms, wallMs: ms });
+    this.state = state;
+    return actions.at(-1);
+  }
+
+  read(head: Head, ms = 0, identity = at(1)): Action | undefined {
+    this.on({ type: "polling" }, ms);
+    return this.on({ type: "read", identity, head, tokenFloor: 0, hasAddress: true, term: "next" }, ms);
+  }
+}
+
 interface Failover {
   readonly acknowledged?: Partial<Head>;
   readonly unknown?: Partial<Head>;
@@ -23,20 +52,13 @@ interface Failover {
   readonly wallMs?: number;
 }
 
-/** The acknowledgement takes a second, and the times count from when its head was sent. */
-function claimAfter({ acknowledged, unknown, found, monotonicMs = 2_000, wallMs = 2_000 }: Failover) {
-  const time = { monotonicMs: 0, wallMs: 0 };
-  const survivor = new Survivor({ now: () => time.monotonicMs, wallMs: () => time.wallMs });
-  survivor.onSend(headOf(acknowledged));
-  Object.assign(time, { monotonicMs: 1_000, wallMs: 1_000 });
-  survivor.onConfirmed(headOf(acknowledged), new JournalCopy());
-  if (unknown) survivor.onSend(headOf({ sequence: 6, ...unknown }));
-  Object.assign(time, { monotonicMs, wallMs });
-  survivor.onRead(at(2), headOf({ sequence: 4, ...found }));
+function claimAfter({ acknowledged, unknown, found, monotonicMs: ms = 2_000, wallMs = 2_000 }: Failover) {
+  let survivor = survivorOf(headOf(acknowledged), { ms: 0, wallMs: 0 }, new JournalCopy());
+  if (unknown) survivor = afterSend(survivor, headOf({ sequence: 6, ...unknown }));
+  const head = headOf({ sequence: 4, ...found });
+  const sighted = afterRead(survivor, at(2), head, { ms, wallMs });
   // Only the first sight counts.
-  time.monotonicMs += DAY_MS;
-  survivor.onRead(at(2), headOf({ sequence: 4, ...found }));
-  return survivor.claim;
+  return claimOf(sighted && afterRead(sighted, at(2), head, { ms: ms + DAY_MS, wallMs }));
 }
 
 Deno.test("[P-176] a proof needs the answer of every standby that any head in doubt has listed", () => {
@@ -66,29 +88,47 @@ Deno.test("[P-176] there is no proof if another daemon could have taken over", (
 });
 
 Deno.test("[P-176] only a daemon that a guarded head does not list waits, from its first read", () => {
-  const waitMsOf = (daemon: string, fields: Partial<Head> = {}, identity = at(1)) => {
-    const guards = new Guards(daemon, 1_000);
-    const stored = { head: headOf(fields), identity, bytes: new Uint8Array(), revision: 0 };
-    guards.onRead({ ...stored, head: headOf({ sequence: 4 }) }, 0);
-    for (const nowMs of [1_000, 2_000]) guards.onRead(stored, nowMs);
-    return guards.waitMs(stored, 3_000);
+  const phaseAt = (ms: number, daemon: string, fields: Partial<Head> = {}) => {
+    const machine = new Machine(daemon);
+    machine.read(headOf({ sequence: 4 }), 0);
+    for (const readMs of [1_000, 2_000]) machine.read(headOf(fields), readMs);
+    machine.on({ type: "followed", isOverdue: true }, ms);
+    return machine.state.phase.name;
   };
-  equal(waitMsOf("new"), 13_000);
+  deepEqual([phaseAt(15_999, "new"), phaseAt(16_000, "new")], ["awaiting-guard", "taking-over"]);
   const exempt = [
     ["listed"],
     ["active"],
     ["new", { isReleased: true }],
-    ["new", {
-      guard: undefined,
-    }],
+    ["new", { guard: undefined }],
   ] as const;
-  for (const [daemon, fields] of exempt) equal(waitMsOf(daemon, fields), 0);
-  equal(waitMsOf("new", {}, at(2)), 0);
+  for (const [daemon, fields] of exempt) equal(phaseAt(2_000, daemon, fields), "taking-over");
+});
+
+Deno.test("a takeover is withdrawn if its daemon has learnt of a later timeline since its read", () => {
+  const machine = new Machine("listed");
+  machine.read(headOf());
+  machine.on({ type: "followed", isOverdue: true });
+  machine.on({ type: "epoch-found", epoch: { ...at(2), repairedAtMs: 0, sinceMs: 0 } });
+  equal(machine.on({ type: "surveyed", hasRival: false, term: "next" })?.do, "wait");
+});
+
+Deno.test("only a head that is known to have been acknowledged proves a rollback", () => {
+  const phaseAfter = (sequence: number) => {
+    const machine = new Machine("listed", true);
+    machine.read(headOf({ sequence: 8, acknowledged: { term: "t", sequence: 5, token: 9 } }));
+    machine.read(headOf({ sequence }));
+    return machine.state.phase.name;
+  };
+  deepEqual([5, 4].map(phaseAfter), ["following", "deferring"]);
 });
 
 Deno.test("heads are guarded for a day after a replica was last seen", () => {
-  const guards = new Guards("active", 15_000);
-  equal(guards.stamp(0).guard, undefined);
-  guards.onReplicaSeen(1_000);
-  deepEqual([DAY_MS, DAY_MS + 1_000].map((wallMs) => guards.stamp(wallMs).guard?.ms), [15_000, undefined]);
+  const machine = new Machine("active");
+  equal(stampOf(machine.state, 0).guard, undefined);
+  machine.on({ type: "replica-seen" }, 1_000);
+  deepEqual([DAY_MS, DAY_MS + 1_000].map((wallMs) => stampOf(machine.state, wallMs).guard?.ms), [
+    15_000,
+    undefined,
+  ]);
 });

@@ -134,7 +134,7 @@ Deno.test("[I-23] a daemon stays up and writes nothing if etcd's head is newer, 
   const { rest } = await cluster.start();
   match((await tryLock(rest, "a")).body.detail, /newer version: distrilock 3\.1\.4, in format 99/);
   await cluster.logged("store.newer_format");
-  await rejects(repairKv(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, { tokensAbove: 1 }), /newer version/);
+  await rejects(repairKv(cluster.etcd.driver(), SYSTEM_CLOCK, { tokensAbove: 1 }), /newer version/);
   equal(cluster.etcd.revision, revision);
 });
 
@@ -147,7 +147,7 @@ Deno.test("[I-23] an unknown record in etcd stops all grants, and repair refuses
 
   const { rest } = await cluster.start();
   match((await tryLock(rest, "a")).body.detail, /newer version: a record has an unknown type/);
-  await rejects(repairKv(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK), /newer version/);
+  await rejects(repairKv(cluster.etcd.driver(), SYSTEM_CLOCK), /newer version/);
 });
 
 Deno.test("a standby with another link version says which server to upgrade, and does not depose it", async () => {
@@ -428,7 +428,7 @@ Deno.test("[I-1] after a forced quorum, a session loses a lock that it may have 
   await using client = await connect(url);
   const lock = await client.acquire("a", { mode: "PR" });
 
-  await repairKv(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, { cause: "quorum" });
+  await repairKv(cluster.etcd.driver(), SYSTEM_CLOCK, { cause: "quorum" });
   await eventually("the lock is lost", () => lock.signal.aborted);
   await rejects(client.tryAcquire("a"), /after a forced etcd quorum/);
 });
@@ -440,7 +440,7 @@ Deno.test("[I-1] [I-20] a recovery takes a lock from its session, and keeps its 
   const lock = await client.acquire("a", { mode: "PR", atLeast: HOUR_MS });
   const [before] = (await client.who("a")).held;
 
-  await repairKv(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, { cause: "quorum" });
+  await repairKv(cluster.etcd.driver(), SYSTEM_CLOCK, { cause: "quorum" });
   await eventually("the lock is lost", () => lock.signal.aborted);
   await endPause(url);
   equal(await client.tryAcquire("a"), null);
@@ -602,7 +602,7 @@ Deno.test("[I-2] [I-21] daemons that start on a snapshot in a new etcd cluster r
 Deno.test("[I-21] a repair records the id of a new etcd cluster, so that its pause is the only one", async () => {
   await using cluster = new TestCluster();
   await restoreUnderNewId(cluster);
-  await repairKv(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK, { cause: "quorum" });
+  await repairKv(cluster.etcd.driver(), SYSTEM_CLOCK, { cause: "quorum" });
 
   match((await tryLock((await cluster.start()).rest, "lost")).body.detail, /after a forced etcd quorum/);
 });
@@ -630,7 +630,7 @@ Deno.test("[I-2] tokens rise after a restore, the loss of etcd's head and a repa
   await first.daemon.stop();
   cluster.etcd.set(KEYS.head);
 
-  const repaired = await repairKv(cluster.etcd.calls(), KEYS, SYSTEM_CLOCK);
+  const repaired = await repairKv(cluster.etcd.driver(), SYSTEM_CLOCK);
   ok(repaired!.tokenFloor > HIGH_TOKEN);
   const { url, rest } = await cluster.start();
   await endPause(url);

@@ -1,7 +1,7 @@
 import { deepEqual, equal, rejects } from "node:assert/strict";
 import { join, mayBootstrap, MEMBERS_PATH, Peers } from "../../../../../server/cluster/managed/member.ts";
 import type { ManagedCluster } from "../../../../../server/config/managed_cluster.ts";
-import { KvFault } from "../../../../../server/store/kv/calls.ts";
+import { KvFault } from "../../../../../server/store/kv/driver.ts";
 import type { ClusterMember, Membership } from "../../../../../server/store/etcd/grpc_calls.ts";
 import { within } from "../../../../support/eventually.ts";
 import { freePorts } from "../../../../support/ports.ts";
