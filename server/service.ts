@@ -75,6 +75,7 @@ import { TimerLoop } from "./runtime/timer_loop.ts";
 import { within } from "./runtime/within.ts";
 import type { Authenticator } from "./auth/access.ts";
 import { Administration, type Roster } from "./session/administration.ts";
+import type { EarlyRelease } from "./session/early_release.ts";
 import { Leases } from "./session/leases.ts";
 import type { Standby } from "./session/session.ts";
 import { type Daemons, Sessions } from "./session/sessions.ts";
@@ -403,6 +404,16 @@ export class Service {
     // The end of a batch can change the table again, because a drain then disconnects idle sessions.
     do this.#batch(() => store.commit()); while (store.hasChanges);
     this.gate.onCommit();
+    this.#sessions.earlyReleases.onCommit();
+  }
+
+  /** The releases that were answered early, and that the next term may not find in the journal [P-200]. */
+  get unconfirmedReleases(): EarlyRelease[] {
+    return this.#sessions.earlyReleases.unconfirmed;
+  }
+
+  repeatReleases(releases: readonly EarlyRelease[]): void {
+    this.#batch(() => this.#sessions.earlyReleases.repeat(releases, this.#context.clock.now()));
   }
 
   /** See `JournalHost`. */

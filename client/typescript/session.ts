@@ -36,7 +36,7 @@ import type { OpenTransport, RenewalId, Renewer } from "./transport/transport.ts
 import type { WatchListener } from "./watch.ts";
 
 /** How long to wait for the server to close the connection after a `bye`. */
-const BYE_MS_MAX = 1_000;
+const BYE_MS_MAX = 2_000;
 /** How long closing waits for the work under the session's locks to stop. */
 const STOP_WORK_MS_MAX = 10_000;
 /**

@@ -174,7 +174,8 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
   #deliveryOf(effect: SessionEffect & { readonly request: number }): Delivery | undefined {
     const { type, request: id } = effect;
     if (type === "released" && id === this.#earlyRelease) {
-      return { ...this.#replacement(id, RESPONSE_TIMEOUT_MS), mayBeEarly: true };
+      const onSent = () => this.#options.sessions.earlyReleases.add([effect.session, effect.lock]);
+      return { ...this.#replacement(id, RESPONSE_TIMEOUT_MS), mayBeEarly: true, onSent };
     }
     const waitEndsMs = this.#waitEndsMs.get(id);
     this.#waitEndsMs.delete(id);

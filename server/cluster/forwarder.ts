@@ -28,6 +28,7 @@ import { assert } from "../runtime/assert.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Log } from "../runtime/log.ts";
 import { randomString } from "../runtime/random_string.ts";
+import type { EarlyRelease } from "../session/early_release.ts";
 import type { ActiveDaemon } from "../store/election.ts";
 import { dial } from "./dial.ts";
 import { Multiplexer } from "./multiplexer.ts";
@@ -51,6 +52,8 @@ const LINK_ID_BYTES = 12;
 export const CONNECT_TIMEOUT_MS = 2_000;
 /** After this much silence, new clients are no longer forwarded. */
 const SILENT_MS = 1_500;
+/** As many as fit into one message. */
+const RELEASES_PER_STATUS = 64;
 /** A tunnel has the client's socket and one to the active daemon. */
 export const TUNNEL_DESCRIPTORS = 2;
 
@@ -72,6 +75,8 @@ export interface ForwarderOptions {
   /** Returns the time left until this daemon's drain times out, if it is draining. */
   readonly drainsInMs: () => number | undefined;
   readonly speed?: () => HostSpeed | undefined;
+  /** See `StandbyStatus.releases`. The forwarder removes those that it has sent. */
+  readonly releases?: EarlyRelease[];
   /** Called when the active daemon has sent its status, or the link has failed. */
   readonly onChange: () => void;
 }
@@ -163,9 +168,14 @@ export class Forwarder {
 
   /** Sends this daemon's status now. */
   report(): void {
-    const { drainsInMs, speed } = this.#options;
+    const { drainsInMs, speed, releases: all = [] } = this.#options;
+    if (!this.#link) return;
+    const releases = this.#status?.isServing && all.length > 0
+      ? all.splice(0, RELEASES_PER_STATUS)
+      : undefined;
+    const sent = writeJson(this.#link, { drainsInMs: drainsInMs(), speed: speed?.(), releases });
     // The read loop notices a failed link.
-    if (this.#link) writeJson(this.#link, { drainsInMs: drainsInMs(), speed: speed?.() }).catch(() => {});
+    sent.then(() => releases && this.report(), () => all.push(...releases ?? []));
   }
 
   /** Closes the link and disconnects all clients. Resolves when the link is closed. */

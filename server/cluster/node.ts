@@ -1,5 +1,5 @@
 /**
- * One daemon's role among those that share a store, and the routing of its clients. An {@link Election}
+ * One daemon's role among those that share a store. An {@link Election}
  * decides the role. See `docs/internals/design/journal.md`.
  *
  * ```text
@@ -17,28 +17,13 @@
  *
  * @module
  */
-import { createSecureContext, type SecureContext } from "node:tls";
-import { checkTlsRuntime } from "../../client/typescript/transport/tls.ts";
 import type { Transport, TransportEvents } from "../../client/typescript/transport/transport.ts";
-import { isGob } from "../api/compat/gob.ts";
 import { ACTIVE_UNPROTECTED } from "../api/compat/original_proxied.ts";
-import { silenceTimeout } from "../api/native.ts";
-import { WAIT_SLACK_MS } from "../api/protocol_handler.ts";
 import type { PeerAddress } from "../config/config.ts";
 import type { Query } from "../history/entries.ts";
 import type { QueryStandbys } from "../history/queries.ts";
-import { Listener } from "../net/listener.ts";
-import {
-  closeQuietly,
-  isDisconnect,
-  LINGER_MS,
-  mayUseUnixSocket,
-  PrefixedSocket,
-  READ_BYTES,
-  type Socket,
-  whileIdle,
-} from "../net/socket.ts";
-import { nativeRefusal } from "../net/wrong_port.ts";
+import type { Listener } from "../net/listener.ts";
+import type { Socket } from "../net/socket.ts";
 import { type ClusterView, PROBE_TIMEOUT_MS } from "../observe/health_monitor.ts";
 import type { DatabaseState, HostReport, ServerReport } from "../observe/health_report.ts";
 import { type FastHost, Relief } from "../observe/host_condition.ts";
@@ -47,9 +32,8 @@ import { type Log, Throttle, throttledLog } from "../runtime/log.ts";
 import { randomString } from "../runtime/random_string.ts";
 import { unavailable } from "../runtime/refusal.ts";
 import { within } from "../runtime/within.ts";
-import { writeAll } from "../runtime/write_all.ts";
 import { Service, type ServiceContext, STOP_TIMEOUT_MS } from "../service.ts";
-import { inheritOwner } from "../store/directory/local/files.ts";
+import type { EarlyRelease } from "../session/early_release.ts";
 import {
   type ActiveDaemon,
   type ActiveState,
@@ -63,12 +47,14 @@ import {
 } from "../store/election.ts";
 import { JournalError } from "../store/journal/format.ts";
 import { Store } from "../store/store.ts";
-import { CONNECT_TIMEOUT_MS, Forwarder, isLocalRequest, TUNNEL_DESCRIPTORS } from "./forwarder.ts";
+import { Forwarder, TUNNEL_DESCRIPTORS } from "./forwarder.ts";
 import type { HostMonitor } from "./host_monitor.ts";
+import { acceptPeer, listenAt, listenForPeers } from "./peer_port.ts";
 import { Proxies } from "./proxy.ts";
+import { forwardClient } from "./routing.ts";
 import { Standbys } from "./standbys.ts";
 import { TakeoverBackoff } from "./takeover_backoff.ts";
-import { type Hello, MessageReader, type PortKind, writeJson } from "./wire.ts";
+import type { PortKind } from "./wire.ts";
 
 const PEER_KEY_BYTES = 24;
 /** How often a standby polls the store while the active daemon is serving. */
@@ -142,6 +128,8 @@ export class ClusterNode {
   readonly #proxies: Proxies;
   readonly #backoff = new TakeoverBackoff();
   readonly #relief = new Relief();
+  /** The releases that this daemon has answered in a term that has ended, until a later term has them. */
+  readonly #owedReleases: EarlyRelease[] = [];
   #idle!: Service;
   #role: Role = { name: "standby" };
   /** Why the last poll failed, if it did. */
@@ -159,10 +147,7 @@ export class ClusterNode {
     const { config, serverName: name, log } = this.#context = context;
     const { peer, peer: { host }, tls } = this.#options = options;
     this.#id = options.id ?? newDaemonId();
-    // A standby that could not dial the active daemon would take it for dead.
-    if (tls) checkTlsRuntime();
-    const secureContext = tls && createSecureContext({ cert: tls.certificate, key: tls.key });
-    this.#listener = listenForPeers(peer, secureContext);
+    this.#listener = listenForPeers(peer, tls);
     // A peer on this host that stops reading is blocked, not gone. If the kernel dropped its connection, the
     // daemon would take that for its exit, and free locks that it still relies on [P-160].
     context.tunePort(this.#listener.addr.port, { keepsStalledPeers: this.#isLocal });
@@ -239,34 +224,13 @@ export class ClusterNode {
 
   #acceptStandbys(listener: Listener): void {
     const { connections } = this.#idle;
-    this.#background(listener.serve(connections, (socket) => this.#acceptPeer(socket)));
-  }
-
-  /** Serves a connection to the peer port until it is closed. Never rejects. */
-  async #acceptPeer(socket: Socket): Promise<void> {
-    const { election } = this.#options;
-    if (!this.#own && !election.receive) return closeQuietly(socket);
-    const { limiter, limits } = this.#idle.connections;
-    const reader = new MessageReader(socket);
-    try {
-      const hello = await whileIdle(
-        socket,
-        limiter,
-        limits.helloTimeoutMs,
-        () => reader.nextJson<Hello | null>(),
-      );
-      if (typeof hello?.key !== "string") {
-        this.#log.warn("cluster.peer_refused", { peer: socket.remoteAddr.hostname });
-      } else if (hello.kind === "report") {
-        const response = await election.receive?.(hello.key, hello.report);
-        if (response) await writeJson(socket, response);
-      } else if (this.#own) return await this.#own.standbys.accept(hello, socket, reader);
-    } catch (error) {
-      if (!isDisconnect(error) && !(error instanceof SyntaxError)) {
-        this.#log.warn("connection.failed", { error });
-      }
-    }
-    closeQuietly(socket);
+    const host = {
+      connections,
+      election: this.#options.election,
+      log: this.#log,
+      standbys: () => this.#own?.standbys,
+    };
+    this.#background(listener.serve(connections, (socket) => acceptPeer(socket, host)));
   }
 
   async #settle(): Promise<void> {
@@ -314,41 +278,17 @@ export class ClusterNode {
   /** Serves or forwards a client until its connection is closed. Never rejects. */
   async serve(kind: PortKind, accepted: Socket): Promise<void> {
     if (this.#role.name === "active") return await this.#role.service.serve(kind, accepted);
-    const { connections: { limiter, limits } } = this.#idle;
-    const routing = whileIdle(
-      accepted,
-      limiter,
-      limits.requestTimeoutMs,
-      () => this.#route(kind, accepted),
-    );
-    const routed = await routing.catch(() => closeQuietly(accepted));
-    if (!routed) return;
-    const { client, forwarder, upstream } = routed;
-    const local = forwarder && upstream ? await forwarder.forward(kind, client, upstream) : client;
+    const local = await forwardClient(kind, accepted, {
+      connections: this.#idle.connections,
+      clock: this.#context.clock,
+      findForwarder: async (timeoutMs) => {
+        await this.#until(() => this.canServe || this.#isStopping, timeoutMs);
+        const mayForward = this.#forwarder?.status?.isServing && !this.#isStopping &&
+          !this.#missingProtection;
+        return mayForward ? this.#forwarder : undefined;
+      },
+    });
     if (local) await this.service.serve(kind, local);
-  }
-
-  /** Connects a client to the active daemon, if that is another one. Waits briefly during a failover. */
-  async #route(
-    kind: PortKind,
-    client: Socket,
-  ): Promise<{ client: Socket; forwarder?: Forwarder; upstream?: Socket } | undefined> {
-    const { clock, limits } = this.#context;
-    // The first bytes show whether this daemon serves the client itself, and then needs no tunnel.
-    const reading = readFirst(client);
-    const first = kind === "tcp" ? await within(reading, limits.helloTimeoutMs) : await reading;
-    if (!first) return void await refuseSilent(client, limits.helloTimeoutMs);
-    client = new PrefixedSocket(first, client);
-    if (first.length === 0 || (kind === "tcp" ? isGob(first[1]) : isLocalRequest(first))) return { client };
-    const endMs = clock.now() + WAIT_SLACK_MS;
-    await this.#until(() => this.canServe || this.#isStopping, WAIT_SLACK_MS);
-    const forwarder = this.#forwarder;
-    if (!forwarder?.status?.isServing || this.#isStopping || this.#missingProtection) return { client };
-    // Only the server can end an HTTP request's wait on time [I-17], whereas a native client has its own
-    // timer. With the short timeout, it could not resume at any standby while the active host is slow.
-    const timeoutMs = kind === "tcp" ? CONNECT_TIMEOUT_MS : Math.max(endMs - clock.now(), POLL_MS);
-    const upstream = await forwarder.connect(kind, client.remoteAddr.hostname, timeoutMs);
-    return upstream ? { client, forwarder, upstream } : { client };
   }
 
   #connectProxy(peer: string, events: TransportEvents): Transport | undefined {
@@ -367,6 +307,29 @@ export class ClusterNode {
     if (this.#role.name === "active") await this.#role.service.drain();
     else await this.#drainStandby(this.#drainEndsMs);
     await this.#until(() => this.#isStopping || this.#proxies.isEmpty, this.#drainEndsMs - clock.now());
+    await this.#handOver(this.#drainEndsMs);
+  }
+
+  /**
+   * Stays until a failover of the database no longer depends on this daemon. If one is in progress, this
+   * daemon first finishes it in a new term.
+   */
+  async #handOver(endsMs: number): Promise<void> {
+    const { election } = this.#options;
+    const leftMs = () => endsMs - this.#context.clock.now();
+    while (election.mustStay && !this.#isStopping && !this.#own?.standbys.damage && leftMs() > 0) {
+      const role = this.#role;
+      // The database may have stopped together with this daemon. Clients stay connected until it is back.
+      if (
+        role.name === "active" && !await role.service.gate.confirmed(Math.min(leftMs(), RESPONSE_WAIT_MS))
+      ) {
+        if (this.#isStopping || this.#role !== role) continue;
+        const finished = role.service.finish();
+        await within(role.term.handOver?.() ?? role.term.release(), leftMs());
+        await finished;
+      }
+      await this.#until(() => this.#isStopping || !election.mustStay, election.eagerPollMs);
+    }
   }
 
   async #drainStandby(endsMs: number): Promise<void> {
@@ -426,7 +389,8 @@ export class ClusterNode {
     const { election } = this.#options;
     const { clock } = this.#context;
     const isDeferring = () => this.#isSlow && clock.now() < this.#sawActiveMs + DEFER_MS;
-    const isEligible = () => this.#drainEndsMs === undefined && !this.#isStopping && !isDeferring();
+    const isStaying = () => this.#drainEndsMs === undefined || election.mustStay === true;
+    const isEligible = () => isStaying() && !this.#isStopping && !isDeferring();
     const candidate: Candidate = {
       daemon,
       get isEligible() {
@@ -513,6 +477,7 @@ export class ClusterNode {
       silenceMsMax: this.#isLocal ? Infinity : stepDownMsOf(active.validityMs ?? limits.clusterValidityMs),
       drainsInMs: () => this.#drainEndsMs && Math.max(0, this.#drainEndsMs - clock.now()),
       speed: () => this.#options.monitor?.speed,
+      releases: this.#owedReleases,
       onChange: () => {
         const status = this.#forwarder?.status;
         if (status) this.#sawActiveMs = clock.now();
@@ -544,7 +509,8 @@ export class ClusterNode {
     const speed = () => monitor?.speed;
     const standbys = new Standbys({ key, term, clock, log: this.#log, silenceMsMax, speed, handOver });
     this.#become({ name: "restoring", term, standbys });
-    const listener = this.#listenAt(term.socket);
+    const listener = listenAt(term.socket, this.#log);
+    if (listener) this.#acceptStandbys(listener);
     const ending = new AbortController();
     const restoring = this.#restore(id, ending.signal);
     let service: Service | undefined;
@@ -565,6 +531,7 @@ export class ClusterNode {
       this.#become({ name: "standby" });
       ending.abort();
       service?.fence();
+      for (const release of service?.unconfirmedReleases ?? []) this.#owedReleases.push(release);
       listener?.close();
       standbys.close();
     }
@@ -574,24 +541,6 @@ export class ClusterNode {
       await service?.finish();
       await service?.close();
     }));
-  }
-
-  /**
-   * Accepts standbys on a Unix socket too, because containers can share a volume but no loopback interface.
-   */
-  #listenAt(path: string | undefined): Listener | undefined {
-    if (path === undefined || !mayUseUnixSocket(path)) return undefined;
-    try {
-      const listener = new Listener("peer", { path });
-      // Connecting requires write permission, which the umask denies to a standby of another user.
-      inheritOwner(path, 0o660);
-      this.#acceptStandbys(listener);
-      return listener;
-    } catch (error) {
-      // The path may be too long, or the file system may not support sockets. Standbys then use the port.
-      this.#log.debug("directory.failed", { error });
-      return undefined;
-    }
   }
 
   /** Builds the term's service from the journal. `signal` is aborted when the term ends. */
@@ -607,6 +556,7 @@ export class ClusterNode {
       if (signal.aborted || this.#isStopping) return await service.close();
       term.serve(service);
       this.#become({ name: "active", term, standbys, service });
+      service.repeatReleases(this.#owedReleases.splice(0));
       standbys.serve(service);
       this.#proxies.tick();
       const restoreMs = Math.round(clock.now() - sinceMs);
@@ -703,35 +653,6 @@ export class ClusterNode {
     const task: Promise<unknown> = work.catch(this.#context.onBroken).finally(() => this.#tasks.delete(task));
     this.#tasks.add(task);
   }
-}
-
-/** Throws an OS error. */
-function listenForPeers(
-  { listenHost: host, port, isPortOptional }: PeerAddress,
-  tls?: SecureContext,
-): Listener {
-  try {
-    return new Listener("peer", { host, port }, tls);
-  } catch (error) {
-    // Another daemon runs on this host. Any port will do, because the store publishes it.
-    if (isPortOptional && error instanceof Deno.errors.AddrInUse) {
-      return new Listener("peer", { host, port: 0 }, tls);
-    }
-    throw error;
-  }
-}
-
-/** Resolves to a client's first input, which is empty if the client disconnects first. */
-async function readFirst(client: Socket): Promise<Uint8Array> {
-  const buffer = new Uint8Array(READ_BYTES);
-  // A copy, so that the connection does not keep the whole buffer.
-  return buffer.slice(0, await client.read(buffer) ?? 0);
-}
-
-/** Disconnects a TCP client that has sent nothing, as the active daemon would [P-12]. */
-async function refuseSilent(client: Socket, afterMs: number): Promise<void> {
-  await within(writeAll(client, nativeRefusal(silenceTimeout("hello", afterMs))), LINGER_MS);
-  closeQuietly(client);
 }
 
 /** Asks the standbys for their health. One that is too slow to respond is known from its link. */

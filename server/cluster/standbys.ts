@@ -242,8 +242,9 @@ export class Standbys {
     const { clock } = this.#options;
     for (;;) {
       link.silentChecks = 0;
-      const { drainsInMs, speed } = await reader.nextJson<StandbyStatus>();
+      const { drainsInMs, speed, releases } = await reader.nextJson<StandbyStatus>();
       link.speed = speed;
+      if (releases) this.#service?.repeatReleases(releases);
       if (drainsInMs === undefined || link.drainEndsMs !== undefined || !this.#service) continue;
       link.drainEndsMs = clock.now() + drainsInMs;
       this.#service.drainStandby(link);

@@ -24,6 +24,7 @@ import { Buffer } from "node:buffer";
 import type { FastHost, HostSpeed } from "../observe/host_condition.ts";
 import { writeAll } from "../runtime/write_all.ts";
 import { READ_BYTES, type Socket } from "../net/socket.ts";
+import type { EarlyRelease } from "../session/early_release.ts";
 import type { PeerReport } from "../store/kv/failover/peers.ts";
 
 export const LENGTH_BYTES = 2;
@@ -76,6 +77,8 @@ export interface StandbyStatus {
   readonly drainsInMs?: number | undefined;
   /** Absent unless the store is etcd. */
   readonly speed?: HostSpeed | undefined;
+  /** Releases that it has answered in a term of its own, and may not have committed. */
+  readonly releases?: readonly EarlyRelease[] | undefined;
 }
 
 /** What the active daemon sends on a link. */

@@ -1,11 +1,13 @@
 /**
- * Decides which releases may be answered before they are committed [P-200].
+ * Releases that are answered before they are committed [P-200].
  *
- * A failover can forget such a release. That only keeps the lock for longer, until its client has resumed and
- * released it again. This module excludes the locks for which it would do more harm than that.
+ * A failover can forget such a release. That only keeps the lock for longer, until the daemon that has
+ * answered it, or else its client, repeats it. This module excludes the locks for which it would do more harm
+ * than that.
  *
  * @module
  */
+import { INTERNAL_REQUEST_ID, type SessionId } from "../lock/commands.ts";
 import type { SessionLocks } from "../lock/request.ts";
 import type { LockTable } from "../lock/table.ts";
 
@@ -22,4 +24,41 @@ export function mayForgetRelease({ nestedWaits }: LockTable, session: SessionLoc
   // A restored lock would seem to be held by someone who waits, and could close a cycle that does not exist.
   const isOwnerWaiting = lock.owner !== undefined && session.waitsOfOwner.has(lock.owner);
   return !isOwnerWaiting && !nestedWaits.encloses(lock);
+}
+
+export type EarlyRelease = readonly [session: SessionId, lock: number];
+
+/** The releases that one term has answered, and may not have committed. */
+export class EarlyReleases {
+  readonly #table: LockTable;
+  #committing: EarlyRelease[] = [];
+  #pending: EarlyRelease[] = [];
+
+  constructor(table: LockTable) {
+    this.#table = table;
+  }
+
+  get unconfirmed(): EarlyRelease[] {
+    return [...this.#committing, ...this.#pending];
+  }
+
+  add(release: EarlyRelease): void {
+    this.#pending.push(release);
+  }
+
+  /** A commit begins only after the previous one has succeeded. */
+  onCommit(): void {
+    [this.#committing, this.#pending] = [this.#pending, []];
+  }
+
+  /**
+   * Repeats the releases of an earlier term. A session never uses a lock's id again, so that is always safe.
+   */
+  repeat(releases: readonly EarlyRelease[], now: number): void {
+    for (const [session, lock] of releases) {
+      if (!this.#table.sessions.get(session)?.held(lock)) continue;
+      this.#table.release({ session, request: INTERNAL_REQUEST_ID, lock }, now);
+      this.add([session, lock]);
+    }
+  }
 }

@@ -46,6 +46,7 @@ import { SortedKeys } from "../runtime/sorted_keys.ts";
 import type { RestoredSession, Store } from "../store/store.ts";
 import { type Access, accessOfRestored, type Authenticator } from "../auth/access.ts";
 import { Drain, type DrainHost } from "./drain.ts";
+import { EarlyReleases } from "./early_release.ts";
 import {
   type Command,
   isConnectionless,
@@ -75,6 +76,7 @@ export class Sessions {
   readonly clock: Clock;
   readonly authenticator: Authenticator;
   readonly drain: Drain;
+  readonly earlyReleases: EarlyReleases;
   readonly dispatch: SessionsOptions["dispatch"];
   readonly audit: SessionsOptions["audit"];
   /** Counts of events since the start. */
@@ -117,6 +119,7 @@ export class Sessions {
     this.dispatch = options.dispatch;
     this.drain = new Drain({ ...options, all: () => this.all(), handOver: this.#handOver });
     this.store = options.store;
+    this.earlyReleases = new EarlyReleases(options.store.table);
     this.store.isCongested = (id) =>
       (this.#sessions.get(id)?.listener?.unsentBytes ?? 0) >
       CONGESTED_FRACTION * options.limits.outputBytesMax;

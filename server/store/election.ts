@@ -22,9 +22,9 @@ export function newDaemonId(): string {
 }
 
 /**
- * The version of the protocol between daemons (`server/cluster/wire.ts`). Raise it with every change. In a
- * rolling upgrade the active daemon is upgraded last, so a standby must also speak the previous version to an
- * active daemon that has published it.
+ * The version of the protocol between daemons (`server/cluster/wire.ts`). Raise it unless earlier daemons can
+ * ignore a change. In a rolling upgrade the active daemon is upgraded last, so a standby must also speak the
+ * previous version to an active daemon that has published it.
  */
 export const LINK = { link: 2, version: SOFTWARE_VERSION };
 /** No release has had an earlier version of the link. */
@@ -109,6 +109,8 @@ export interface Election {
   announce?(daemon: string): boolean;
   /** Resolves to the response to another daemon's report, or to undefined if `key` is wrong. */
   receive?: ((key: string, report: PeerReport) => Promise<PeerReport | undefined>) | undefined;
+  /** Whether a failover of the database would depend on this daemon, so that it should not stop yet. */
+  readonly mustStay?: boolean;
   /** Tells the active daemon that this standby will never take over. Never rejects. */
   leave?(): Promise<void>;
   close(): void;
@@ -177,6 +179,8 @@ export interface Term {
   wake(): void;
   /** Commits what is pending, and ends the term so that a standby can take over at once. */
   release(): Promise<TermEnd>;
+  /** Like {@link release}, for a daemon that then keeps polling while {@link Election.mustStay} is true. */
+  handOver?(): Promise<TermEnd>;
   /** Ends the term without confirming any more output. */
   close(): void;
 }

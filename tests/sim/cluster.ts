@@ -25,8 +25,6 @@ import { Channel, Host, Killed, Process, type World } from "./world.ts";
 export const STORES = ["directory", "nfs", "local", "etcd", "postgres"] as const;
 export type StoreKind = typeof STORES[number];
 
-const DRAIN_TIMEOUT_MS = 2_000;
-
 const FLAGS = {
   directory: ["--directory=/locks"],
   nfs: ["--directory=/locks"],
@@ -48,8 +46,10 @@ export class Cluster implements Deployment {
   restoreMsMax = 1_500;
   /** The daemon that has last become active. */
   active: Server | undefined;
-  /** Its process, and when that has become active. */
-  term: { readonly process: Process; readonly sinceMs: number } | undefined;
+  /** Its process, when that has become active, and the term before. */
+  term:
+    | { readonly process: Process; readonly sinceMs: number; readonly previous: Cluster["term"] }
+    | undefined;
   journal: Deployment["journal"] = "intact";
   /** Set by the faults that can lose acknowledged state. */
   hasLostState = false;
@@ -59,8 +59,12 @@ export class Cluster implements Deployment {
   /** How often a daemon has taken over after a failover of PostgreSQL that was not declared lossless. */
   failovers = 0;
   wasLastFailoverProven = false;
+  /** The process that has done so last. */
+  lastFailoverBy: Process | undefined;
   /** Holders with the workload's usual grace period survive a restart that waits this long. */
   readonly guardMs = 5_000;
+  /** The longer one lets a stopping daemon finish a failover. */
+  readonly drainTimeoutMs: number;
   recoveredAtMs = -Infinity;
   drainTimedOutAtMs = -Infinity;
 
@@ -74,6 +78,7 @@ export class Cluster implements Deployment {
     // A job that is skipped because of a clock step emits a warning.
     world.replace(process, { emitWarning() {} });
     const { pick } = world.random;
+    this.drainTimeoutMs = store === "postgres" ? pick([2_000, 15_000, 15_000]) : 2_000;
     this.sizes = {
       // Each chunk takes a round trip, so tiny chunks on a slow network would make a snapshot outlast a TTL.
       chunkBytesMax: pick([world.latencyMsMax > 20 ? 500 : 150, 1_000, 100_000]),
@@ -138,7 +143,10 @@ export class Server {
   terminate(onStopped = () => {}): void {
     const { process } = this;
     process.isTerminating = true;
-    process.after(DRAIN_TIMEOUT_MS, () => this.cluster.drainTimedOutAtMs = this.cluster.world.nowMs);
+    process.after(
+      this.cluster.drainTimeoutMs,
+      () => this.cluster.drainTimedOutAtMs = this.cluster.world.nowMs,
+    );
     process.after(0, async () => {
       await this.#daemon?.drain();
       onStopped();
@@ -170,7 +178,7 @@ export class Server {
       ...FLAGS[store],
       ...cluster.isLocal ? [] : [`--peer-address=${name}`],
       `--http-address=127.0.0.1:${HTTP_PORT}`,
-      `--drain-timeout=${DRAIN_TIMEOUT_MS}ms`,
+      `--drain-timeout=${cluster.drainTimeoutMs}ms`,
       `--default-grace=${2 * cluster.guardMs}ms`,
       "--notify-url=http://webhook",
       `--server-name=${name}`,
@@ -178,10 +186,11 @@ export class Server {
     const write = (event: string, fields: LogFields = {}) => {
       if (event === "cluster.active") {
         cluster.active = this;
-        cluster.term = { process: this.process, sinceMs: world.nowMs };
+        cluster.term = { process: this.process, sinceMs: world.nowMs, previous: cluster.term };
       }
       if (event === "store.failover") {
         cluster.failovers++;
+        cluster.lastFailoverBy = this.process;
         cluster.wasLastFailoverProven = fields.finding === undefined;
       }
       if (event === "store.recovery") cluster.onRecovery(fields.cause);

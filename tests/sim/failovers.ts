@@ -39,7 +39,7 @@ function isQuiet({ cluster, quietSinceMs }: Context): boolean {
 }
 
 /**
- * Promotes a replica that lags, while nothing else goes wrong, or only a standby stops in good order. No
+ * Promotes a replica that lags, while nothing else goes wrong, apart from planned maintenance. No
  * daemon may start a recovery, and the checker allows no loss.
  */
 export async function switchOver(context: Context): Promise<void> {
@@ -53,22 +53,70 @@ export async function switchOver(context: Context): Promise<void> {
   await world.sleep(3_000, world.root);
   const areRunning = processes.every(({ isAlive, isTerminating }) => isAlive && !isTerminating);
   if (!areRunning || cluster.term !== term || !term?.process.isAlive) return;
-  const outageMs = random.pick([0, 300, 1_500]);
-  database.downUntilMs = world.nowMs + outageMs;
-  checker.faultsUntilMs = Math.max(
-    checker.faultsUntilMs,
-    database.downUntilMs + cluster.restoreMsMax + 1_000,
-  );
   const standby = servers.find((server) => server !== cluster.active);
-  if (random.oneIn(3)) standby?.terminate();
+  const plan = random.pick([
+    ...["nothing", "standby stops"],
+    // Leaders and short TTLs do not survive these.
+    ...checker.severity === "severe" ? ["read-only", "read-only"] : [],
+    ...checker.severity === "severe" && cluster.drainTimeoutMs > 10_000
+      ? ["node drain", "node drain", "node drain"]
+      : [],
+  ]);
+  world.log(`before the switchover: ${plan}`);
+  const outageMs = random.pick(plan === "read-only" ? [0, 300] : [0, 300, 1_500]);
+  const restoresMs = cluster.restoreMsMax * (plan === "node drain" ? 2 : 1);
+  const allowOutage = (ms: number) =>
+    checker.faultsUntilMs = Math.max(checker.faultsUntilMs, world.nowMs + ms + restoresMs + 1_000);
+  if (plan === "read-only") {
+    allowOutage(3_000);
+    (database.state as FakePostgres).isReadOnly = true;
+    await world.sleep(3_000, world.root);
+  }
+  if (plan === "node drain") {
+    allowOutage(1_000);
+    cluster.active!.terminate();
+    // A lone daemon hands over to nobody if the database is still there.
+    if (standby) await world.sleep(random.below(random.pick([10, 100, 1_000])), world.root);
+  }
+  database.downUntilMs = world.nowMs + outageMs;
+  allowOutage(outageMs);
+  if (plan === "standby stops") standby?.terminate();
   const { failovers } = cluster;
-  promote(context, 0, random.pick([revision, database.state.revision]));
+  // A primary that stops in good order leaves its replica the standby's takeover.
+  promote(
+    context,
+    0,
+    random.pick([plan === "node drain" ? database.state.revision : revision, database.state.revision]),
+  );
   await untilCounted(
     cluster,
     () => cluster.failovers > failovers,
     "[P-176] No daemon has noticed a switchover.",
   );
   world.check(cluster.wasLastFailoverProven, "[P-176] A switchover has ended the locks.");
+}
+
+/** The new primary's address reaches the active daemon long after the others, which must wait for it. */
+export async function failOverWithSlowSurvivor(context: Context): Promise<void> {
+  const { cluster, application: { checker }, random } = context;
+  const { world, database, servers } = cluster;
+  if (!isQuiet(context) || world.latencyMsMax > 100) return;
+  database.flakyUntilMs = 0;
+  const [{ revision }, { term, failovers }, survivor] = [database.state, cluster, cluster.active!];
+  await world.sleep(1_500, world.root);
+  const areRunning = servers.every(({ process: { isAlive, isTerminating } }) => isAlive && !isTerminating);
+  if (!areRunning || cluster.term !== term || term?.process !== survivor.process) return;
+  allowLoss(context);
+  survivor.host.storeOfflineUntilMs = world.nowMs + random.pick([10_000, 20_000, 50_000]);
+  checker.faultsUntilMs = Math.max(checker.faultsUntilMs, survivor.host.storeOfflineUntilMs + 8_000);
+  promote(context, 0, revision);
+  await world.sleep(survivor.host.storeOfflineUntilMs - world.nowMs, world.root);
+  await untilCounted(
+    cluster,
+    () => cluster.failovers > failovers,
+    "[P-176] No daemon has noticed a failover.",
+  );
+  world.check(cluster.lastFailoverBy === term.process, "[P-176] A survivor that responds was not awaited.");
 }
 
 /**

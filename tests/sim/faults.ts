@@ -13,7 +13,12 @@ import { latestTermOf } from "../../server/store/directory/nfs/terms.ts";
 import type { Random } from "../support/model/environment.ts";
 import type { Cluster, StoreKind } from "./cluster.ts";
 import type { Disk, Inode } from "./disk.ts";
-import { failOverAsynchronously, failOverLosslessly, switchOver } from "./failovers.ts";
+import {
+  failOverAsynchronously,
+  failOverLosslessly,
+  failOverWithSlowSurvivor,
+  switchOver,
+} from "./failovers.ts";
 import { allowLoss, chunksOf, type Context, intactJobs, untilCounted } from "./losses.ts";
 import { Host, Process } from "./world.ts";
 
@@ -230,6 +235,15 @@ export const FAULTS: readonly Fault[] = [
     appliesTo: (cluster) => !isLossless(cluster),
     isExclusive: true,
     inject: switchOver,
+  },
+  {
+    name: "failover with a slow survivor",
+    weight: 8,
+    stores: ["postgres"],
+    appliesTo: (cluster) => !isLossless(cluster),
+    isSevere: true,
+    isExclusive: true,
+    inject: failOverWithSlowSurvivor,
   },
   {
     name: "asynchronous failover",

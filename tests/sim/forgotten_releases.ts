@@ -101,6 +101,11 @@ export class ForgottenReleases {
       world.log(`the release of lock ${lock} was forgotten`);
       world.check(release.mayBeForgotten, `[P-200] Lock ${lock} of ${client} is back after a final release`);
       world.check(release.term !== term, `[P-200] Lock ${lock} of ${client} is back without a failover`);
+      const isOwnSuccessor = term?.previous === release.term && term?.process === release.term?.process;
+      world.check(
+        !isOwnSuccessor,
+        `[P-200] The daemon that released lock ${lock} of ${client} has restored it`,
+      );
       exchange.restored.add(lock);
       this.count++;
     }

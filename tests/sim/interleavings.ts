@@ -154,7 +154,7 @@ class Model {
     });
     const active = drivers[0]!;
     active.takeOver();
-    active.endTakeover(true);
+    active.endTakeover("won");
     if (hasSeenReplica) active.on({ type: "replica-seen" });
     active.on({ type: "linked", standbys: listed });
     active.commit();
@@ -294,16 +294,17 @@ class Model {
     const { task, state: { hasLeft, settings, standbys } } = this.#daemons.values[daemon]!;
     if (changes > 0 && !hasLeft) yield ["leaves", (driver) => driver.on({ type: "leaving" }), "change"];
     if (task.is === "taking-over") {
-      yield ["wins", (driver) => driver.endTakeover(true)];
-      return yield ["gets no response", (driver) => driver.endTakeover(false)];
+      yield ["wins", (driver) => driver.endTakeover("won")];
+      return yield ["gets no response", (driver) => driver.endTakeover("unknown")];
     }
     const [own, stored] = [task.is === "idle" ? undefined : task.row.head, this.#rows.values[primary]!.head!];
     const mayCommit = own?.timeline === timeline && own.term === stored.term &&
       own.sequence === stored.sequence;
     // A daemon that could still commit learns nothing by giving up its term.
     if (!mayCommit) yield ["reads", (driver) => driver.poll({ isOverdue: false })];
-    if (writes > 0) yield ["takes over", (driver) => driver.takeOver() && driver.endTakeover(true)];
+    if (writes > 0) yield ["takes over", (driver) => driver.takeOver() && driver.endTakeover("won")];
     if (writes > 0 && changes > 0) yield ["sends a takeover", (driver) => driver.takeOver(), "change"];
+    if (writes > 0 && !mayCommit) yield ["is refused", (driver) => driver.failToTakeOver()];
     if (task.is === "idle") return;
     if (task.sent) return yield ["is acknowledged", (driver) => driver.acknowledge()];
     if (task.is === "restoring") yield ["restores", (driver) => driver.restore()];

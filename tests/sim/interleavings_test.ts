@@ -14,6 +14,7 @@ const SCENARIOS = {
   "a change or a lost response": { ...PAIR, ticks: [1, 1], changes: 1 },
   "two changes": { ...PAIR, listed: [], writes: 4, changes: 2 },
   "a slow acknowledgement": { ...PAIR, listed: [], ticks: [2], writes: 4, changes: 1 },
+  "a standby's lost response": { ...PAIR, changes: 2 },
   "no replica seen": { ...PAIR, listed: [], hasSeenReplica: false },
   "two promotions": { ...PAIR, writes: 5, promotions: 2 },
   "two promotions and a new daemon": { ...PAIR, listed: [], ticks: [2, 7], writes: 4, promotions: 2 },
@@ -42,7 +43,7 @@ const PLANTED: Record<string, [edit: string, scenario: keyof typeof SCENARIOS]> 
   ],
   "there is no time limit": ["proof: elapsedMs < DRIFT_FACTOR * guard.ms => true", "a new daemon"],
   "the time counts from the acknowledgement": [
-    "machine: withConfirmed(state, event.head => withConfirmed({ ...state, sentAt: now }, event.head",
+    "machine: { ...state, lineage: withAcknowledged(state.lineage, event.head) } => { ...state, sentAt: now }",
     "a slow acknowledgement",
   ],
   "the first promotion's claim also counts for the second": [
@@ -57,6 +58,18 @@ const PLANTED: Record<string, [edit: string, scenario: keyof typeof SCENARIOS]> 
   "a standby's takeover is ignored": [
     "proof: triedSequence >= survivor!.head.sequence => false",
     "two standbys",
+  ],
+  "a takeover with an unknown outcome counts as refused": [
+    'machine: === "unknown") return act(state) => === "unknown") return act({ ...ended, triedSequence: 0 })',
+    "a standby's lost response",
+  ],
+  "a survivor without a copy trusts a replica that lags": [
+    "proof: !survivor.copy && !hasOwnHead => false",
+    "two standbys",
+  ],
+  "a takeover in flight is not reported": [
+    "machine: triedSequence: triedSequenceOf(state) => triedSequence: state.triedSequence",
+    "a standby's lost response",
   ],
   "a standby takes over after it has left": [
     "machine: before.hasLeft ||  => ",

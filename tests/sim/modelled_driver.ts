@@ -5,7 +5,13 @@
  * @module
  */
 import type { stampOf } from "../../server/store/kv/failover/heads.ts";
-import type { Action, Event, reportOf, step } from "../../server/store/kv/failover/machine.ts";
+import type {
+  Action,
+  Event,
+  reportOf,
+  step,
+  TakeoverOutcome,
+} from "../../server/store/kv/failover/machine.ts";
 import type { initialState, State } from "../../server/store/kv/failover/state.ts";
 import type { JournalCopy } from "../../server/store/kv/journal_copy.ts";
 import type { Head } from "../../server/store/kv/keys.ts";
@@ -118,11 +124,17 @@ export class ModelledDriver implements Daemon {
     return true;
   }
 
-  endTakeover(isWon: boolean): void {
+  endTakeover(outcome: TakeoverOutcome): void {
     const { row } = this.task as TermTask;
-    const action = this.on({ type: "takeover-ended", isWon });
+    const action = this.on({ type: "takeover-ended", outcome });
     this.task = { is: "idle" };
     if (action?.do === "start-term") this.#startTerm(row, action);
+  }
+
+  /** The database refuses the takeover, or the comparison fails. */
+  failToTakeOver(): void {
+    if (this.takeOver()) this.endTakeover("refused");
+    this.written = undefined;
   }
 
   #startTerm({ head, journal }: Row, { putBack, isOutdated }: Action & { do: "start-term" }): void {
@@ -171,7 +183,7 @@ export class ModelledDriver implements Daemon {
   /** The fields that are left out only make daemons wait, or notice more losses. */
   exchangeWith(previous: ModelledDriver): void {
     const reportOf = ({ state }: Daemon) => {
-      const report = this.surroundings.machine.reportOf(state, { address: undefined, isServing: false });
+      const report = this.surroundings.machine.reportOf(state, { address: undefined, isServing: false }, 0);
       return { ...report, confirmed: undefined };
     };
     previous.on({ type: "report", report: reportOf(this), isServing: false });

@@ -16,6 +16,7 @@ import { Decisions } from "./decisions.ts";
 import { describeOutage, KvFault } from "./driver.ts";
 import type { Action } from "./failover/machine.ts";
 import type { PeerReport } from "./failover/peers.ts";
+import { mustStay } from "./failover/precedence.ts";
 import { hasIdentityChanged } from "./identity.ts";
 import { HEARTBEAT_MS, type KvJournalOptions } from "./journal.ts";
 import { type Exchange, Messenger } from "./messenger.ts";
@@ -97,6 +98,10 @@ export class KvElection implements Election {
     return { reason: this.#decisions.state.reason, rival: this.#rivals?.writable };
   }
 
+  get mustStay(): boolean {
+    return mustStay(this.#decisions.state);
+  }
+
   async poll(candidate: Candidate): Promise<Term | undefined> {
     this.#activeState = undefined;
     try {
@@ -157,26 +162,39 @@ export class KvElection implements Election {
         this.#unchangedMs(state, sentMs) >= candidate.delayFactor() * this.#delayMs(state, activeState);
       action = decisions.dispatch({ type: "followed", isOverdue: isOverdue && candidate.isEligible });
     }
-    if (action?.do === "survey") return await this.#takeOver(state, candidate);
+    if (action?.do === "survey") return await this.#takeOver(state, candidate, action.mustProbe);
     assert(action?.do === "wait", "a poll ends with a wait or a takeover");
     if (action.outage !== undefined) candidate.onOutage(action.outage);
     return undefined;
   }
 
-  async #takeOver(state: ClusterState, { daemon }: Candidate): Promise<Term | "outrun" | undefined> {
+  async #takeOver(
+    state: ClusterState,
+    { daemon }: Candidate,
+    mustProbe: boolean,
+  ): Promise<Term | "outrun" | undefined> {
     const decisions = this.#decisions;
     if (!state.stored) await this.#terms.checkIsEmpty();
     const rival = await this.#rivals?.findBeforeTakeover();
+    if (mustProbe && !rival && !await this.#probe(state)) return "outrun";
     const action = decisions.dispatch({ type: "surveyed", hasRival: rival !== undefined, term: daemon.term });
     if (rival) throw rival;
     if (action?.do !== "take-over") return undefined;
     this.#keys = [...new Set([daemon.key, ...this.#keys])].slice(0, KEYS_MAX);
     const won = await this.#terms.takeOver(state, action.head, daemon).catch((error) => {
-      decisions.dispatch({ type: "takeover-ended", isWon: false });
+      const isRefused = error instanceof KvFault && !error.ambiguous && error.reason !== "no-space";
+      decisions.dispatch({ type: "takeover-ended", outcome: isRefused ? "refused" : "unknown" });
       throw error;
     });
-    const next = decisions.dispatch({ type: "takeover-ended", isWon: won !== undefined });
+    const next = decisions.dispatch({ type: "takeover-ended", outcome: won ? "won" : "refused" });
     return next?.do === "start-term" ? this.#startTerm(won!, next) : "outrun";
+  }
+
+  /** Resolves to whether the database has acknowledged a write of the head as it was read. */
+  async #probe({ stored, identity }: ClusterState): Promise<boolean> {
+    const { driver, limits } = this.#options;
+    const commit = { identity, expected: stored!.bytes, head: stored!.bytes };
+    return await driver.commit(commit, limits.storeCallMs) === "acknowledged";
   }
 
   #startTerm(won: StoredHead, { putBack, tellMs, isOutdated }: Action & { do: "start-term" }): KvTerm {

@@ -109,7 +109,7 @@ export class KvJournal implements JournalSink {
   #chunks: Chunk[] = [];
   #lines: Buffer[] = [];
   #isBatchRequested = false;
-  #isReleasing = false;
+  #releasing: { readonly isMarked: boolean } | undefined;
   #hasRecovery = false;
   /** Ends the current pause of the loop. */
   #resume: (() => void) | undefined;
@@ -243,9 +243,9 @@ export class KvJournal implements JournalSink {
     if (this.#isIdle) this.#resume?.();
   }
 
-  /** Commits what is pending, and ends the term so that a standby can take over at once. */
-  release(): Promise<TermEnd> {
-    this.#isReleasing = true;
+  /** Commits what is pending, and ends the term so that any daemon can take over at once if `isMarked`. */
+  release(options = { isMarked: true }): Promise<TermEnd> {
+    this.#releasing = options;
     this.wake();
     return this.ended;
   }
@@ -285,9 +285,9 @@ export class KvJournal implements JournalSink {
     const sentBefore = this.#sentCount;
     const { puts, end } = this.#takeChunks();
     const endsSnapshot = this.#snapshot?.isComplete === true;
-    const next = this.#nextHead(end);
+    const [next, isLast] = [this.#nextHead(end), this.#releasing !== undefined];
     const { first, token } = this.#head;
-    const isUnchanged = puts.length === 0 && !endsSnapshot && next.token === token && !next.isReleased;
+    const isUnchanged = puts.length === 0 && !endsSnapshot && next.token === token && !isLast;
     if (isUnchanged && !isHeartbeat && driver.confirm) await this.#confirm();
     else {
       // The chunks do not count until the last transaction has extended the range.
@@ -304,7 +304,7 @@ export class KvJournal implements JournalSink {
     assert(this.#head.end === end && this.#head.token === next.token, "output waits for its commit");
     if (endsSnapshot) this.#snapshot = undefined;
     host?.gate.release(mark);
-    if (next.isReleased) this.#finish("released");
+    if (isLast) this.#finish("released");
   }
 
   /** Turns the pending lines into chunks. `end` is the position after them. */
@@ -345,7 +345,7 @@ export class KvJournal implements JournalSink {
       const first = this.#snapshot.first ??= this.#head.end;
       if (this.#snapshot.isComplete) head = { ...head, first, snapshotWeight: end - first };
     }
-    return this.#isReleasing ? { ...head, isReleased: true } : head;
+    return this.#releasing?.isMarked ? { ...head, isReleased: true } : head;
   }
 
   /** Confirms the term with a read. */

@@ -44,8 +44,8 @@ export class Messenger implements Disposable {
   }
 
   get ownReport(): PeerReport {
-    const { decisions: { state, term }, servers: { address } } = this.#options;
-    return reportOf(state, { address, isServing: term?.isConfirmed ?? false });
+    const { decisions: { state, term }, servers: { address }, clock } = this.#options;
+    return reportOf(state, { address, isServing: term?.isConfirmed ?? false }, clock.now());
   }
 
   /** Call this after the state machine has seen a read, with the daemon of its head. */

@@ -18,6 +18,7 @@ import {
 import { type Epoch, epochOf, isLaterEpoch, isNews } from "./failover/lineage.ts";
 import type { PeerReport } from "./failover/peers.ts";
 import { type DatabaseIdentity, hasIdentityChanged } from "./identity.ts";
+import { HEARTBEAT_MS } from "./journal.ts";
 import { decodeValue, encodeValue, type Head, type Keys } from "./keys.ts";
 import type { KvTerm } from "./term.ts";
 
@@ -25,6 +26,7 @@ import type { KvTerm } from "./term.ts";
 const WATCH_MS = 3_000;
 /** How long a daemon that has followed this database waits for its other servers before a takeover. */
 const BRIEF_SURVEY_MS = 1_000;
+const HEAD_POLL_MS = 100;
 
 export interface RivalsOptions {
   readonly decisions: Decisions;
@@ -128,12 +130,29 @@ export class Rivals {
     const { keys, decisions, decisions: { state: { lineage: { epoch } } } } = this.#options;
     const isFormer = epoch !== undefined && isLaterEpoch(epoch, { ...epochOf(head), ...identity });
     if (!isFormer || head.isSuperseded || head.format > FORMAT.format) return false;
+    const isOwn = head.daemon === decisions.state.settings.daemon;
+    const later = isOwn ? undefined : await nextHeadOn(server, head);
     // A comparison could lose against a busy daemon for ever. Only a repair reads this journal again.
-    const marked = encodeValue({ ...head, ...FORMAT, isSuperseded: true } satisfies Head);
+    const marked = encodeValue({ ...later ?? head, ...FORMAT, isSuperseded: true } satisfies Head);
     if (await orFault(() => server.set(keys.head, marked, identity)) !== true) return false;
-    decisions.dispatch({ type: "superseded", last: head });
+    decisions.dispatch({ type: "superseded", head: later ?? head, wasMoving: later !== undefined });
     return true;
   }
+}
+
+/**
+ * Resolves to the head that follows `head` if its daemon is still writing, which shows a split without
+ * clocks.
+ */
+async function nextHeadOn(server: OtherServer, head: Head): Promise<Head | undefined> {
+  for (let waitedMs = 0; waitedMs < 2 * HEARTBEAT_MS; waitedMs += HEAD_POLL_MS) {
+    await new Promise((resolve) => setTimeout(resolve, HEAD_POLL_MS));
+    const reading = await orFault(() => server.read());
+    if (reading instanceof KvFault || hasIdentityChanged(head, reading.identity)) return undefined;
+    const next = reading.head && decodeValue<Head>(reading.head);
+    if (next && next.sequence !== head.sequence) return next;
+  }
+  return undefined;
 }
 
 /** Rejects with a KvFault if another server of the database accepts writes. */

@@ -4,14 +4,16 @@
  *
  * @module
  */
-import type { RecoverOptions, Term } from "../election.ts";
+import { assert } from "../../runtime/assert.ts";
+import type { RecoverOptions, Term, TermEnd } from "../election.ts";
 import type { Replay } from "../journal/replay.ts";
 import { requestRecovery } from "../recovery.ts";
 import type { Persistence } from "../store.ts";
 import type { Decisions } from "./decisions.ts";
 import { KvFault } from "./driver.ts";
 import { stampOf } from "./failover/heads.ts";
-import type { Survivor, Verdict } from "./failover/proof.ts";
+import type { PutBack } from "./failover/machine.ts";
+import type { Verdict } from "./failover/proof.ts";
 import { type Chunk, chunkOf, KvJournal, type KvJournalOptions } from "./journal.ts";
 import { JournalCopy } from "./journal_copy.ts";
 import { ChunkReplay, Terms } from "./terms.ts";
@@ -23,7 +25,7 @@ export interface KvTermOptions extends Omit<KvJournalOptions, "observer"> {
   readonly validForMs: number;
   readonly decisions: Decisions;
   /** The journal that replaces the database's. */
-  readonly putBack: Survivor | undefined;
+  readonly putBack: PutBack | undefined;
 }
 
 export class KvTerm extends KvJournal implements Term {
@@ -72,6 +74,13 @@ export class KvTerm extends KvJournal implements Term {
     if (!this.hasEnded && this.#kept.copy) this.#options.decisions.dispatch({ type: "linked", standbys });
   }
 
+  handOver(): Promise<TermEnd> {
+    if (this.hasEnded) return this.ended;
+    const action = this.#options.decisions.dispatch({ type: "handing-over" });
+    assert(action?.do === "release", "a handover ends the term");
+    return this.release(action);
+  }
+
   async recover({ pause }: RecoverOptions): Promise<Persistence> {
     const { driver: { traits, keys }, won: { head }, putBack, validForMs } = this.#options;
     const outage = () => this.outage;
@@ -117,7 +126,7 @@ export class KvTerm extends KvJournal implements Term {
   }
 
   /** Replaces the database's journal by this daemon's copy, as one snapshot. */
-  async #putBack({ head, copy }: Survivor, pause: () => Promise<void>): Promise<Replay> {
+  async #putBack({ head, copy }: PutBack, pause: () => Promise<void>): Promise<Replay> {
     const replay = new ChunkReplay(this.#options.driver.keys);
     const chunks: Chunk[] = [];
     for (const bytes of copy.pieces(head, this.chunkBytesMax)) {

@@ -29,6 +29,12 @@ import * as sql from "./statements.ts";
 import { type Installation, Table } from "./table.ts";
 import { POSTGRES, POSTGRES_KEYS } from "./traits.ts";
 
+/**
+ * The SQLSTATEs that only occur before a commit: read-only, lock timeout, missing privilege, serialization
+ * failure and deadlock. Any other error, such as a shutdown or a pooler's timeout, can also follow one.
+ */
+const ROLLED_BACK: readonly string[] = ["25006", "55P03", "42501", "40001", "40P01"];
+
 export interface PostgresOptions extends PrimaryOptions {
   /** The default timeout of a call. */
   readonly callMs: number;
@@ -107,8 +113,23 @@ export class PostgresCalls implements KvDriver, Disposable {
     return { ...reading, list: this.#listIn(reading.identity) };
   }
 
+  /** Its fault is ambiguous only if a statement may have been committed, because that prevents a proof. */
   async takeOver(takeover: Commit): Promise<ListKeys | undefined> {
-    return (await this.#transact(takeover)).succeeded ? this.#listIn(takeover.identity) : undefined;
+    const { callMs } = this.#options;
+    let ambiguous = false;
+    const { succeeded } = await this.#callTable(
+      callMs,
+      (link, statements) =>
+        transactOn(link, statements, takeover, callMs).catch((error) => {
+          ambiguous ||= !ROLLED_BACK.includes(sqlStateOf(error) ?? "");
+          throw error;
+        }),
+    ).catch((cause) => {
+      throw cause instanceof KvFault
+        ? new KvFault(cause.message, { ambiguous, reason: cause.reason, cause })
+        : cause;
+    });
+    return succeeded ? this.#listIn(takeover.identity) : undefined;
   }
 
   commit(commit: Commit, timeoutMs: number): Promise<CommitOutcome> {

@@ -12,6 +12,7 @@ import { type DaemonAddress, type DaemonProcess, startDaemonProcess } from "../d
 import { readTestConfig } from "../daemon/limits.ts";
 import { RestPeer } from "../daemon/rest_peer.ts";
 import { eventually } from "../eventually.ts";
+import { PostgresPair } from "./pair.ts";
 import type { PostgresServer } from "./server.ts";
 
 export const LOSSLESS = "--postgres-lossless-failover";
@@ -21,6 +22,16 @@ export const FAILOVER_MS = 40_000;
 /** Starts a daemon subprocess with the permissions that the reference lists. */
 export function startOnPostgres(url: string, ...flags: string[]): Promise<DaemonProcess> {
   return startDaemonProcess({ flags: ["--postgres", url, ...flags], permissions: ["--allow-env=PG*"] });
+}
+
+/** Starts an asynchronous pair and two daemons, of which the first is active. */
+export async function startService(...flags: string[]) {
+  await using stack = new AsyncDisposableStack();
+  const pair = stack.use(await PostgresPair.create({ isSynchronous: false }));
+  const active = stack.use(await startOnPostgres(pair.url, ...flags));
+  const standby = stack.use(await startOnPostgres(pair.url, ...flags));
+  await untilGuarded(pair.primary, 1);
+  return Object.assign(stack.move(), { pair, active, standby, daemons: [active, standby] });
 }
 
 /** Returns the client that a daemon with these options would use. */

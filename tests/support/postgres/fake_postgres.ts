@@ -38,6 +38,7 @@ export class FakePostgres extends FakeEtcd {
   /** While true, a commit becomes visible, but its wait for the replica is cancelled. */
   cancelsCommits = false;
   hasReplica = false;
+  isReadOnly = false;
 
   override driver(calls: EtcdCalls = this.calls(), keys: Keys = KEYS): KvDriver {
     const { head: key } = keys;
@@ -99,6 +100,9 @@ export class FakePostgres extends FakeEtcd {
   override transact(transaction: IdentifiedTransaction): Outcome {
     const { identity, otherwise } = transaction;
     const { revision } = this;
+    if (this.isReadOnly && transaction.then.some((operation) => operation.do !== "get")) {
+      throw new KvFault("read-only", { ambiguous: false, reason: "read-only" });
+    }
     const isExpected = !identity || !hasIdentityChanged(identity, this);
     const outcome = super.transact(isExpected ? transaction : { when: [], then: otherwise, otherwise: [] });
     if (this.revision > revision) {
@@ -123,6 +127,7 @@ export class FakePostgres extends FakeEtcd {
     this.rollBack(revision);
     this.acknowledgedRevision = this.revision;
     this.timeline++;
+    this.isReadOnly = false;
     return former;
   }
 }

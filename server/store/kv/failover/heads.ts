@@ -45,8 +45,7 @@ export function firstHead(basis: TakeoverBasis, term: string, wallMs: number): H
     sequence: firstSequence,
     firstSequence,
     loss: cause,
-    // A takeover after a loss does not wait for the guard, so its pause has to.
-    lossPauseMs: cause && Math.max(graceMs, 2 * (last?.guard?.ms ?? 0), last?.lossPauseMs ?? 0),
+    lossPauseMs: cause && lossPauseMsAfter(last, graceMs),
     first,
     end,
     snapshotWeight,
@@ -59,6 +58,11 @@ export function firstHead(basis: TakeoverBasis, term: string, wallMs: number): H
     replicaSeenAtMs: last?.replicaSeenAtMs,
     epochSinceMs: isNewEpoch ? wallMs : last?.epochSinceMs,
   };
+}
+
+/** A takeover after a loss does not wait for the guard, so its pause has to. */
+export function lossPauseMsAfter(last: Head | undefined, graceMs: number): number {
+  return Math.max(graceMs, 2 * (last?.guard?.ms ?? 0), last?.lossPauseMs ?? 0);
 }
 
 function firstToken(

@@ -29,6 +29,8 @@ export interface Lineage {
   readonly formerClusters: readonly (string | undefined)[];
   /** The latest timeline of the current cluster on which a head is known to have been written. */
   readonly epoch?: Epoch | undefined;
+  /** When this daemon first knew of that epoch, on its monotonic clock. */
+  readonly epochSeenMs: number;
   readonly repairedAtMs: number;
   /** The latest head that is known to have been acknowledged. */
   readonly acknowledged?: Progress | undefined;
@@ -57,6 +59,7 @@ export function accept(
   lineage: Lineage,
   identity: DatabaseIdentity,
   head: Head | undefined,
+  nowMs: number,
 ): Lineage | undefined {
   const repairedAtMs = Math.max(lineage.repairedAtMs, head?.repairedAtMs ?? 0);
   const isFormer = wasReplaced(lineage, identity);
@@ -66,7 +69,12 @@ export function accept(
   if (hasMoved) formerClusters.push(lineage.clusterId);
   const known = hasMoved || isFormer ? undefined : lineage.epoch;
   const epoch = head && !hasIdentityChanged(head, identity) ? epochOf(head) : known;
-  return { ...lineage, clusterId: identity.clusterId, formerClusters, epoch, repairedAtMs };
+  return { ...withEpoch(lineage, epoch, nowMs), clusterId: identity.clusterId, formerClusters, repairedAtMs };
+}
+
+export function withEpoch(lineage: Lineage, epoch: Epoch | undefined, nowMs: number): Lineage {
+  const isSame = epoch?.timeline === lineage.epoch?.timeline && epoch?.sinceMs === lineage.epoch?.sinceMs;
+  return { ...lineage, epoch, epochSeenMs: isSame ? lineage.epochSeenMs : nowMs };
 }
 
 export function wasReplaced({ formerClusters, epoch }: Lineage, identity: DatabaseIdentity): boolean {
@@ -119,15 +127,25 @@ function isRolledBack(head: Head | undefined, earlier: Progress): boolean {
 }
 
 /** The last head that a daemon has written on a former primary. */
-export type FormerHead = SuspectedLoss["progress"] & Pick<Head, "timeline">;
+export interface FormerHead {
+  readonly head: SuspectedLoss["progress"] & Pick<Head, "timeline">;
+  /** When its daemon was last known to be serving there, on this daemon's monotonic clock. */
+  readonly servedMs: number | undefined;
+}
 
 /**
- * Whether `last` may have confirmed output that the current timeline does not allow for. `won` began this
- * daemon's term there.
+ * Whether a former primary may have confirmed output that the current timeline does not allow for. `won`
+ * began this daemon's term there.
  */
-export function isSplit({ epoch }: Lineage, last: FormerHead, won: Head | undefined): boolean {
-  if (!epoch || last.timeline === epoch.timeline) return false;
-  // Without a mark, the failover was declared lossless. That needs no clocks to be checked.
-  if (won && !won.loss) return isRolledBack(won, last);
-  return (last.writtenAtMs ?? 0) > epoch.sinceMs;
+export function isSplit(
+  { epoch, epochSeenMs }: Lineage,
+  { head, servedMs }: FormerHead,
+  won?: Head,
+): boolean {
+  if (!epoch || head.timeline === epoch.timeline) return false;
+  // Without a mark, the failover was declared lossless, so the former primary must have nothing more.
+  if (won && !won.loss) return isRolledBack(won, head);
+  if (servedMs !== undefined && servedMs >= epochSeenMs) return true;
+  // A daemon that has stopped since has left only the time in its head, and its clock may have been behind.
+  return (head.writtenAtMs ?? 0) > epoch.sinceMs;
 }

@@ -18,19 +18,18 @@ import {
   isSplit,
   wasReplaced,
   withAcknowledged,
+  withEpoch,
 } from "./lineage.ts";
 import { type PeerReport, type PeerResponse, withPrevious, withReport } from "./peers.ts";
-import { FRESH_MS, mustAwaitPutBack, precedenceAfter, SILENT_PEER_MS } from "./precedence.ts";
 import {
-  afterRead,
-  afterSend,
-  guardWaitMs,
-  type Now,
-  prove,
-  type Survivor,
-  survivorOf,
-  type Verdict,
-} from "./proof.ts";
+  betterPeer,
+  FRESH_MS,
+  mustAwaitPutBack,
+  mustAwaitSuccessor,
+  precedenceAfter,
+  SILENT_PEER_MS,
+} from "./precedence.ts";
+import { afterRead, afterSend, guardWaitMs, type Now, prove, survivorOf, type Verdict } from "./proof.ts";
 import { checkInvariants, hasTerm, type Phase, type State, type View } from "./state.ts";
 
 /** The least time that the standbys get to answer a survivor. */
@@ -42,13 +41,16 @@ type Read = Pick<View, "identity" | "head" | "tokenFloor"> & {
   readonly hasAddress: boolean;
 };
 
+export type TakeoverOutcome = "won" | "refused" | "unknown";
+
 export type Event =
   // Without a term, in this order. Each but the first follows an action.
   | { readonly type: "polling" }
   | { readonly type: "read" } & Read
   | { readonly type: "followed"; readonly isOverdue: boolean }
   | { readonly type: "surveyed"; readonly hasRival: boolean; readonly term: string }
-  | { readonly type: "takeover-ended"; readonly isWon: boolean }
+  /** "refused" means that nothing was written, for certain. */
+  | { readonly type: "takeover-ended"; readonly outcome: TakeoverOutcome }
   // During a term.
   | { readonly type: "sending"; readonly head: Head }
   /** `copy` has all of the head's chunks. It is undefined until the journal has been restored. */
@@ -56,6 +58,8 @@ export type Event =
   /** The journal is restored. This is repeated until the action is "serve". */
   | { readonly type: "restored" }
   | { readonly type: "linked"; readonly standbys: readonly string[] }
+  /** The daemon is stopping, and its table has made its last change. */
+  | { readonly type: "handing-over" }
   // At any time.
   | { readonly type: "replica-seen" }
   | { readonly type: "report"; readonly report: PeerReport; readonly isServing: boolean }
@@ -64,22 +68,33 @@ export type Event =
   /** The previous daemon has been told of the new timeline, or could not be. */
   | { readonly type: "told" }
   | { readonly type: "epoch-found"; readonly epoch: Epoch }
-  | { readonly type: "superseded"; readonly last: FormerHead }
+  /** `head` was the last on a former primary. `wasMoving` means that its daemon was still writing. */
+  | { readonly type: "superseded"; readonly head: Head; readonly wasMoving: boolean }
   | { readonly type: "leaving" };
+
+/** A copy, as of a head. */
+export interface PutBack {
+  readonly head: Head;
+  readonly copy: JournalCopy;
+}
 
 export type Action =
   /** Link to the active daemon. With `unlinked`, do not, and assume that state of it instead. */
-  | { readonly do: "follow"; readonly unlinked?: "confirmed" | "silent" }
+  | { readonly do: "follow"; readonly unlinked?: "confirmed" | "silent" | "gone" }
   /** End this poll. Clients see `outage`. */
   | { readonly do: "wait"; readonly outage?: string }
   /** Fence the daemons of this database, and look for the current one. */
   | { readonly do: "abandon" }
-  /** Look for another server that accepts writes. */
-  | { readonly do: "survey" }
+  /**
+   * Look for another server that accepts writes. With `mustProbe`, then rewrite the head unchanged. A
+   * takeover that hangs in a stalled database ends with an unknown outcome when that stops, and so prevents a
+   * proof.
+   */
+  | { readonly do: "survey"; readonly mustProbe: boolean }
   | { readonly do: "take-over"; readonly head: Head }
   | {
     readonly do: "start-term";
-    readonly putBack: Survivor | undefined;
+    readonly putBack: PutBack | undefined;
     /** If set, tell the previous daemon of the new timeline before serving, and keep trying that long. */
     readonly tellMs: number | undefined;
     /** Whether the term must end at once. */
@@ -87,6 +102,8 @@ export type Action =
   }
   /** With a verdict, clear the mark, and start a recovery in the same commit unless there is a proof. */
   | { readonly do: "serve"; readonly verdict?: Verdict }
+  /** Commit what is pending, and end the term. `isMarked` lets any daemon take over at once. */
+  | { readonly do: "release"; readonly isMarked: boolean }
   /** Look for the timeline that an unknown daemon has reported. */
   | { readonly do: "verify"; readonly epoch: Epoch }
   | { readonly do: "write-head" | "end-term" }
@@ -119,17 +136,25 @@ function transition(state: State, event: Event, now: Now): Step {
     case "surveyed":
       return onSurveyed(state, event.hasRival, event.term, now);
     case "takeover-ended":
-      return onTakeoverEnded(state, event.isWon, now);
+      return onTakeoverEnded(state, event.outcome, now);
     case "sending":
       assert(hasTerm(state), "only a term commits");
       return act(withSent(state, event.head, now));
     case "acknowledged":
       assert(hasTerm(state), "only a term commits");
-      return act(withConfirmed(state, event.head, event.copy));
+      return act(
+        withSurvivor(
+          { ...state, lineage: withAcknowledged(state.lineage, event.head) },
+          event.head,
+          event.copy,
+        ),
+      );
     case "restored":
       return onRestored(state, now);
     case "linked":
       return onLinked(state, event.standbys);
+    case "handing-over":
+      return onHandingOver(state, now);
     case "replica-seen": {
       const next = withReplicaSeen(state, now.wallMs);
       return stampOf(state, now.wallMs).guard ? act(next) : act(next, { do: "write-head" });
@@ -142,9 +167,9 @@ function transition(state: State, event: Event, now: Now): Step {
       // That daemon may belong to the original of a copied database.
       return act({ ...state, peers: { ...state.peers, previous: undefined, response: undefined } });
     case "epoch-found":
-      return onEpoch(state, event.epoch);
+      return onEpoch(state, event.epoch, now);
     case "superseded":
-      return onFormerHead(state, event.last, undefined);
+      return onSuperseded(state, event.head, event.wasMoving, now);
     case "leaving":
       return act({ ...state, hasLeft: true });
   }
@@ -172,7 +197,7 @@ function onPolling(state: State): Step {
 function onRead(before: State, read: Read, now: Now): Step {
   assert(!hasTerm(before), "a daemon reads only without a term");
   const { identity, head } = read;
-  const lineage = accept(before.lineage, identity, head);
+  const lineage = accept(before.lineage, identity, head, now.ms);
   if (!lineage) return enter(before, { name: "replaced" }, "the database is a former one", { do: "abandon" });
   const state = withRead({ ...before, lineage }, read, now);
   // An earlier takeover with an unknown outcome has succeeded.
@@ -186,7 +211,7 @@ function onRead(before: State, read: Read, now: Now): Step {
   if (mustWait) return enter(next, { name: "deferring" }, reason, { do: "wait", outage });
   // Even a draining daemon deposes any that serves the older state, or nobody might know of the loss.
   const warnings = original === undefined ? [] : [copyWarning(original)];
-  return enter(next, { name: "taking-over", loss }, reason, ...warnings, { do: "survey" });
+  return enter(next, { name: "taking-over", loss }, reason, ...warnings, { do: "survey", mustProbe: false });
 }
 
 function withRead(state: State, { identity, head, tokenFloor, hasAddress }: Read, now: Now): State {
@@ -229,6 +254,7 @@ function follow(before: State, now: Now): Step {
     ...before,
     lineage: withAcknowledged(before.lineage, head && acknowledgedBy(before, head)),
   };
+  if (head && hasYielded(state, head)) return act(state, { do: "follow", unlinked: "gone" });
   if (!hasReplicas || isLive || !head || head.isReleased || head.daemon === daemon) {
     return act(state, { do: "follow" });
   }
@@ -240,11 +266,21 @@ function follow(before: State, now: Now): Step {
   });
 }
 
+/** Whether the daemon of `head` has said that it has ended its term, and expects a standby to take over. */
+function hasYielded({ peers: { response } }: State, head: Head): boolean {
+  return typeof response?.report === "object" && response.report.yieldedTerm === head.term;
+}
+
 function onFollowed(before: State, isOverdue: boolean, now: Now): Step {
   const { view, settings: { daemon } } = before;
   assert(view && view.lossSinceMs === undefined && !hasTerm(before), "only an intact database is followed");
   const { head, identity, headSinceMs } = view;
   if (!isOverdue) return enter(before, { name: "following" }, "no takeover is due", { do: "wait" });
+  if (head && mustAwaitSuccessor(before, head, headSinceMs, now.ms)) {
+    return enter(before, { name: "awaiting-successor" }, "it has handed over to its standbys", {
+      do: "wait",
+    });
+  }
   let state = before;
   if (head?.loss && head.daemon !== daemon) {
     const overdue = view.overdue?.term === head.term ? view.overdue : { term: head.term, sinceMs: now.ms };
@@ -254,8 +290,10 @@ function onFollowed(before: State, isOverdue: boolean, now: Now): Step {
     if (mustWait) return enter(state, { name: "awaiting-put-back" }, reason, { do: "wait" });
   }
   if (head && guardWaitMs(daemon, head, identity, now.ms - headSinceMs) > 0) return awaitGuard(state, head);
-  return enter(state, { name: "taking-over", loss: undefined }, takeoverReason(daemon, view), {
+  const mustProbe = head?.guard !== undefined && !head.isReleased && head.daemon !== daemon;
+  return enter(state, { name: "taking-over", loss: undefined }, takeoverReason(state), {
     do: "survey",
+    mustProbe,
   });
 }
 
@@ -269,11 +307,12 @@ function awaitGuard(state: State, { guard }: Head): Step {
   return enter(state, { name: "awaiting-guard" }, reason, ...notices, { do: "wait", outage });
 }
 
-function takeoverReason(daemon: string, { head, identity }: View): string {
+function takeoverReason(state: State): string {
+  const { head, identity } = state.view!;
   if (!head) return "no server has used this database before";
   if (hasIdentityChanged(head, identity)) return "a failover was declared lossless, so it has kept the locks";
-  if (head.isReleased) return "the previous server has handed over";
-  return head.daemon === daemon
+  if (head.isReleased || hasYielded(state, head)) return "the previous server has handed over";
+  return head.daemon === state.settings.daemon
     ? "its own previous term has ended"
     : "the previous server has stopped writing";
 }
@@ -301,17 +340,25 @@ function onSurveyed(before: State, hasRival: boolean, term: string, now: Now): S
     acknowledged: last?.acknowledged,
     hasLosslessFailover: settings.hasLosslessFailover || undefined,
   };
-  const triedSequence = Math.max(state.triedSequence, last?.sequence ?? 0);
-  const next = { ...withSent(state, head, now), phase: { ...phase, sent: head }, triedSequence };
-  return act(next, { do: "take-over", head });
+  return act({ ...state, sentAt: now, phase: { ...phase, sent: head } }, { do: "take-over", head });
 }
 
-function onTakeoverEnded(state: State, isWon: boolean, now: Now): Step {
-  const { phase, lineage, view } = state;
+function onTakeoverEnded(before: State, outcome: TakeoverOutcome, now: Now): Step {
+  const { phase, lineage, view } = before;
   assert(phase.name === "taking-over" && phase.sent, "only a takeover that was sent has an outcome");
-  if (!isWon) return act({ ...state, phase: { name: phase.name, loss: phase.loss } });
+  const ended = { ...before, phase: { name: phase.name, loss: phase.loss } };
+  if (outcome === "refused") return act(ended);
+  const state = { ...withSent(ended, phase.sent, before.sentAt), triedSequence: triedSequenceOf(before) };
+  if (outcome === "unknown") return act(state);
   const split = phase.loss === lineage.split ? undefined : lineage.split;
-  return startTerm({ ...state, lineage: { ...lineage, split } }, phase.sent, view!.head, now);
+  const started = startTerm({ ...state, lineage: { ...lineage, split } }, phase.sent, view!.head, now);
+  return { ...started, state: withSurvivor(started.state, phase.sent, undefined) };
+}
+
+/** Includes a takeover that is in flight. */
+function triedSequenceOf({ phase, view, triedSequence }: State): number {
+  const isInFlight = phase.name === "taking-over" && phase.sent !== undefined;
+  return isInFlight ? Math.max(triedSequence, view!.head?.sequence ?? 0) : triedSequence;
 }
 
 // During a term
@@ -321,10 +368,12 @@ function startTerm(before: State, won: Head, replaced: Head | undefined, now: No
   const { survivor, peers, settings, view, view: { identity, lossSinceMs = -Infinity } = { identity: {} } } =
     before;
   // Another daemon may have reported a later timeline while the takeover was in flight.
-  const lineage = accept(before.lineage, identity, won);
+  const lineage = accept(before.lineage, identity, won, now.ms);
   const hasAll = replaced && replaced.term === survivor?.head.term &&
     replaced.sequence >= survivor.head.sequence;
-  const putBack = won.loss && !hasAll ? survivor : undefined;
+  const putBack = won.loss && !hasAll && survivor?.copy
+    ? { head: survivor.head, copy: survivor.copy }
+    : undefined;
   // A former primary may still confirm the previous daemon's term.
   const mustTell = !survivor && (!replaced || hasIdentityChanged(replaced, won) || won.loss);
   const tellMs = mustTell ? won.lossPauseMs ?? settings.graceMs : undefined;
@@ -349,11 +398,13 @@ function withSent(state: State, head: Head, now: Now): State {
   return { ...state, sentAt: now, survivor: state.survivor && afterSend(state.survivor, head) };
 }
 
-/** While a head has the mark, the earlier copy stays the one that counts, also in a second failover. */
-function withConfirmed(state: State, head: Head, copy: JournalCopy | undefined): State {
-  const isKept = state.settings.hasReplicas && copy && !head.loss;
-  const survivor = isKept ? survivorOf(head, state.sentAt, copy) : state.survivor;
-  return { ...state, lineage: withAcknowledged(state.lineage, head), survivor };
+/**
+ * Makes an acknowledged head the one that a proof starts from. An earlier copy stays while the head has the
+ * mark, and so counts in a second failover too. It also stays until the term has a copy of its own.
+ */
+function withSurvivor(state: State, head: Head, copy: JournalCopy | undefined): State {
+  if (!state.settings.hasReplicas || head.loss || (!copy && state.survivor?.copy)) return state;
+  return { ...state, survivor: survivorOf(head, state.sentAt, copy) };
 }
 
 function onRestored(state: State, now: Now): Step {
@@ -361,7 +412,9 @@ function onRestored(state: State, now: Now): Step {
   assert(won && (phase.name === "restoring" || phase.name === "proving"), "a term is restored once");
   if (!won.loss) return enter(state, { name: "serving" }, state.reason, { do: "serve" });
   const { timeline = 0 } = won;
-  const found = prove(survivor, peers, timeline);
+  const absent = betterPeer(state, undefined, now.ms);
+  const obstacle = `the last active server, ${absent?.name}, has not reached the new primary`;
+  const found = absent && !survivor ? { proven: false, obstacle } as const : prove(survivor, peers, timeline);
   if (found === "unanswered" && now.ms < phase.answersDueMs) {
     return enter(
       state,
@@ -399,19 +452,44 @@ function onLinked(state: State, linked: readonly string[]): Step {
   return standbys.join() === state.standbys.join() ? act(next) : act(next, { do: "write-head" });
 }
 
+/**
+ * A released head allows no proof, so a failover just after it would end all locks. The listed standbys can
+ * take over without one. If none of them does, this daemon takes over again, and then releases.
+ */
+function onHandingOver(state: State, now: Now): Step {
+  assert(state.phase.name === "serving", "only a term that serves hands over");
+  const hasStandby = (stampOf(state, now.wallMs).guard?.standbys.length ?? 0) > 0;
+  if (!hasStandby || state.yieldedTerm !== undefined) return act(state, { do: "release", isMarked: true });
+  return act({ ...state, yieldedTerm: state.won!.term }, { do: "release", isMarked: false });
+}
+
 // News from other daemons and servers
 
 /** Returns what this daemon tells the others. The list of standbys has no limit, so it is left out. */
-export function reportOf(state: State, own: Pick<PeerReport, "address" | "isServing">): PeerReport {
-  const { settings: { daemon, name }, lineage: { epoch }, survivor, triedSequence, hasLeft } = state;
-  const head = survivor && { ...survivor.head, guard: undefined };
-  return { daemon, name, epoch, confirmed: head, triedSequence, hasLeft, ...own };
+export function reportOf(
+  state: State,
+  own: Pick<PeerReport, "address" | "isServing">,
+  nowMs: number,
+): PeerReport {
+  const { settings: { daemon, name }, lineage: { epoch }, survivor, hasLeft } = state;
+  const confirmed = survivor && { ...survivor.head, guard: undefined };
+  return {
+    ...own,
+    daemon,
+    name,
+    epoch,
+    confirmed,
+    confirmedAgoMs: survivor && nowMs - survivor.sentAt.ms,
+    triedSequence: triedSequenceOf(state),
+    yieldedTerm: own.isServing ? undefined : state.yieldedTerm,
+    hasLeft,
+  };
 }
 
 /** A staging server on a copy of the database has this daemon's peer key too, so only a standby is obeyed. */
 function onReport(before: State, report: PeerReport, isServing: boolean, now: Now): Step {
   const state = { ...before, peers: withReport(before.peers, report, now.ms) };
-  if (state.peers.everLinked.includes(report.daemon)) return onTrusted(state, report, isServing);
+  if (state.peers.everLinked.includes(report.daemon)) return onTrusted(state, report, isServing, now);
   const { epoch } = report;
   return epoch && isNews(state.lineage, epoch) ? act(state, { do: "verify", epoch }) : act(state);
 }
@@ -420,20 +498,29 @@ function onResponse(state: State, response: PeerResponse, term: string, now: Now
   if (term !== state.peers.previous?.term) return act(state);
   const peers = { ...state.peers, response: { report: response, atMs: now.ms } };
   if (typeof response !== "object") return act({ ...state, peers });
-  return onTrusted({ ...state, peers: withReport(peers, response, now.ms) }, response, hasTerm(state));
+  return onTrusted({ ...state, peers: withReport(peers, response, now.ms) }, response, hasTerm(state), now);
 }
 
 /** Learns a later timeline, or checks what a daemon had confirmed when it stopped because of this one. */
-function onTrusted(state: State, { epoch, isServing, confirmed }: PeerReport, isActive: boolean): Step {
+function onTrusted(state: State, report: PeerReport, isActive: boolean, now: Now): Step {
+  const { epoch, isServing, confirmed: head, confirmedAgoMs = Infinity } = report;
   const hasStopped = !isServing && epoch?.timeline === state.lineage.epoch?.timeline;
-  if (isActive && hasStopped && confirmed) return onFormerHead(state, confirmed, state.won);
-  return epoch ? onEpoch(state, epoch) : act(state);
+  if (isActive && hasStopped && head) {
+    return onFormerHead(state, { head, servedMs: now.ms - confirmedAgoMs }, state.won);
+  }
+  return epoch ? onEpoch(state, epoch, now) : act(state);
 }
 
 /** Refuses the timelines before `epoch` from now on. */
-function onEpoch(state: State, epoch: Epoch): Step {
+function onEpoch(state: State, epoch: Epoch, now: Now): Step {
   if (!isNews(state.lineage, epoch)) return act(state);
-  return act({ ...state, lineage: { ...state.lineage, epoch } }, { do: "end-term" });
+  return act({ ...state, lineage: withEpoch(state.lineage, epoch, now.ms) }, { do: "end-term" });
+}
+
+function onSuperseded(state: State, head: Head, wasMoving: boolean, now: Now): Step {
+  // This daemon's own term has served until its next heartbeat was overdue.
+  const ownMs = state.survivor?.head.term === head.term ? state.survivor.sentAt.ms + FRESH_MS : undefined;
+  return onFormerHead(state, { head, servedMs: wasMoving ? now.ms : ownMs }, undefined);
 }
 
 /** After a split, the next takeover marks a loss, for which no proof is possible. */
@@ -442,7 +529,10 @@ function onFormerHead(state: State, last: FormerHead, won: Head | undefined): St
   const finding =
     "A server has kept granting locks on a former primary of PostgreSQL. It has been stopped, " +
     "and a recovery begins. Stop a former primary before you promote a replica.";
-  const lineage = { ...state.lineage, split: { cause: "failover", progress: last, isSplit: true } } as const;
+  const lineage = {
+    ...state.lineage,
+    split: { cause: "failover", progress: last.head, isSplit: true },
+  } as const;
   const survivor = state.survivor && { ...state.survivor, guard: undefined, sighting: undefined };
   const log: Action = { do: "log", level: "error", event: "store.split", fields: { finding } };
   return act({ ...state, lineage, survivor }, log, { do: "end-term" });

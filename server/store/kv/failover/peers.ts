@@ -26,12 +26,15 @@ export interface PeerReport {
   readonly epoch: Epoch | undefined;
   /** The address at which it reaches the database. */
   readonly address: string | undefined;
-  /** The head of its copy of the journal, if it has one. */
+  /** Its last acknowledged head if it is a survivor, and how long ago it has sent that. */
   readonly confirmed: ConfirmedHead | undefined;
+  readonly confirmedAgoMs?: number | undefined;
   /** Whether the database has recently confirmed its term. */
   readonly isServing: boolean;
-  /** The highest sequence of any head for which it has sent a takeover, whatever the outcome. */
+  /** The highest sequence of any head for which it has sent a takeover that may have been written. */
   readonly triedSequence: number;
+  /** A term that it has ended, so that a listed standby takes over. */
+  readonly yieldedTerm?: string | undefined;
   /** Whether it is exiting, and will send no more takeovers. */
   readonly hasLeft: boolean;
 }

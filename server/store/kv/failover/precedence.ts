@@ -5,8 +5,10 @@
  *
  * @module
  */
+import { UNKNOWN_GRACE_MS } from "../../recovery.ts";
 import { isOtherCluster } from "../identity.ts";
 import type { Head } from "../keys.ts";
+import { lossPauseMsAfter } from "./heads.ts";
 import type { SuspectedLoss } from "./lineage.ts";
 import { type PeerReport, reportFrom } from "./peers.ts";
 import { claimOf, isOvertaken } from "./proof.ts";
@@ -16,8 +18,8 @@ import type { State } from "./state.ts";
 export const SILENT_PEER_MS = 5_000;
 /** A daemon without a copy waits longer, so that one that has a copy but no proof goes first. */
 const WITHOUT_COPY_MS = 8_000;
-/** How long it waits for a daemon that has a later copy, and is looking for the new primary. */
-const SURVIVOR_MS = 15_000;
+/** How long a daemon that has handed over waits for a standby, before it takes over again. */
+const SUCCESSOR_MS = 2_000;
 /** A report that is older may not show what its daemon is doing. */
 export const FRESH_MS = 1_500;
 
@@ -44,7 +46,7 @@ export function precedenceAfter(state: State, loss: SuspectedLoss, nowMs: number
   }
   if (better) {
     const reason = `the server ${better.name} has the latest commits, and has not reached the new primary`;
-    return { mustWait: waitedMs < SURVIVOR_MS, reason };
+    return { mustWait: waitedMs < survivorWaitMs(state, head), reason };
   }
   if (loss.cause === "failover" && "obstacle" in claimOf(survivor)) {
     // A daemon that is known only to the lost commits may have served. A pause follows anyway.
@@ -62,21 +64,49 @@ export function precedenceAfter(state: State, loss: SuspectedLoss, nowMs: number
 
 /** Whether the daemon that has marked `head` may still put its journal back. It was overdue at `sinceMs`. */
 export function mustAwaitPutBack(state: State, head: Head, sinceMs: number, nowMs: number): boolean {
-  if (betterPeer(state, head, nowMs)) return nowMs < sinceMs + SURVIVOR_MS;
+  if (betterPeer(state, head, nowMs)) return nowMs < sinceMs + survivorWaitMs(state, head);
   const { previous, response } = state.peers;
   return previous !== undefined && response?.report !== "absent" && nowMs < sinceMs + SILENT_PEER_MS;
 }
 
-/** Returns the report of a daemon that is running, and has a later copy of the journal than this one. */
-function betterPeer(
+/** Whether a listed standby may still replace `head`, with which this daemon has handed over at `sinceMs`. */
+export function mustAwaitSuccessor(
+  { peers, yieldedTerm }: State,
+  head: Head,
+  sinceMs: number,
+  nowMs: number,
+): boolean {
+  if (head.term !== yieldedTerm || nowMs >= sinceMs + SUCCESSOR_MS) return false;
+  return (head.guard?.standbys ?? []).some((standby) => !reportFrom(peers, standby)?.report.hasLeft);
+}
+
+/**
+ * Whether a daemon that is told to stop should first see a successor take over. Until then, the next failover
+ * would depend on it.
+ */
+export function mustStay({ survivor }: State): boolean {
+  return survivor?.head.guard !== undefined && !survivor.head.isReleased;
+}
+
+/**
+ * A survivor that responds is awaited for as long as the pause without it would last. Holders may expire
+ * meanwhile, but they would lose their locks in that recovery too.
+ */
+function survivorWaitMs({ settings }: State, head: Head | undefined): number {
+  return Math.max(UNKNOWN_GRACE_MS, lossPauseMsAfter(head, settings.graceMs));
+}
+
+/** Returns the report of a daemon that has recently responded, and has later commits than this one. */
+export function betterPeer(
   { peers, survivor }: State,
   head: Head | undefined,
   nowMs: number,
 ): PeerReport | undefined {
-  return peers.reports.find(({ atMs, report: { confirmed, hasLeft } }) => {
-    if (nowMs >= atMs + FRESH_MS || hasLeft || !confirmed) return false;
+  const found = peers.reports.find(({ atMs, report: { confirmed, hasLeft } }) => {
+    if (nowMs >= atMs + SILENT_PEER_MS || hasLeft || !confirmed) return false;
     return confirmed.sequence > (survivor?.head.sequence ?? 0) && !isOvertaken(confirmed, head);
-  })?.report;
+  });
+  return found && { ...found.report, isServing: found.report.isServing && nowMs < found.atMs + FRESH_MS };
 }
 
 /** Whether a daemon that may have been active later than this one has not said so either way. */

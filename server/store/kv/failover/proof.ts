@@ -15,7 +15,8 @@
  *    ({@link guardOf}).
  * 3. The survivor has seen the new timeline before the shortest guard had passed, so no unlisted daemon can
  *    have taken over ({@link judge}).
- * 4. Every listed standby reports that it has not taken over, and no longer can ({@link prove}).
+ * 4. Every listed standby reports that it has not taken over, and no longer can ({@link prove}). A takeover
+ *    counts from when it is sent, unless the database has certainly refused it.
  *
  * `repair`, and a takeover after a loss, do not wait for the guard. Their recovery pauses grants for longer.
  *
@@ -41,7 +42,8 @@ export interface Survivor {
   /** The last acknowledged head, and when it was first sent. */
   readonly head: Head;
   readonly sentAt: Now;
-  readonly copy: JournalCopy;
+  /** Undefined while its term is reading the journal. Such a survivor needs a database that has its head. */
+  readonly copy: JournalCopy | undefined;
   /**
    * The shortest time and all standbys in the guards of that head and the later ones. Undefined if one has
    * none.
@@ -69,7 +71,7 @@ function guardOf({ guard, isReleased }: Head): Guard | undefined {
   return isReleased ? undefined : guard;
 }
 
-export function survivorOf(head: Head, sentAt: Now, copy: JournalCopy): Survivor {
+export function survivorOf(head: Head, sentAt: Now, copy: JournalCopy | undefined): Survivor {
   return { head, sentAt, copy, guard: guardOf(head) };
 }
 
@@ -89,6 +91,8 @@ export function afterRead(
   now: Now,
 ): Survivor | undefined {
   if (isOtherCluster(survivor.head, identity) || isOvertaken(survivor.head, head)) return undefined;
+  const hasOwnHead = head && head.daemon === survivor.head.daemon && head.sequence >= survivor.head.sequence;
+  if (!survivor.copy && !hasOwnHead) return undefined;
   if (survivor.sighting && !hasIdentityChanged(survivor.sighting.identity, identity)) return survivor;
   const isPromoted = isEarlierTimeline(survivor.head, identity);
   return { ...survivor, sighting: isPromoted ? { identity, claim: judge(survivor, now) } : undefined };

@@ -17,6 +17,7 @@
  *    FOLLOWING              DEFERRING ◀── another daemon            REPLACED
  *        │ the active daemon    │         should go first
  *        ▼ is overdue           │
+ *    AWAITING-SUCCESSOR         │
  *    AWAITING-PUT-BACK          │
  *    AWAITING-GUARD             │
  *        ▼                      ▼
@@ -55,7 +56,8 @@ export interface Settings {
 
 /** See the diagram above. */
 export type Phase =
-  | { readonly name: "following" | "awaiting-put-back" | "awaiting-guard" | "deferring" | "replaced" }
+  | { readonly name: "following" | "deferring" | "replaced" }
+  | { readonly name: "awaiting-successor" | "awaiting-put-back" | "awaiting-guard" }
   /** `sent` is the new head, while the outcome of its write is awaited. */
   | { readonly name: "taking-over"; readonly loss: SuspectedLoss | undefined; readonly sent?: Head }
   /** The standbys have until `answersDueMs` to complete a proof. */
@@ -99,6 +101,7 @@ export interface State {
   readonly replicaSeenAtMs?: number | undefined;
   /** See `PeerReport`. */
   readonly triedSequence: number;
+  readonly yieldedTerm?: string | undefined;
   readonly hasLeft: boolean;
 }
 
@@ -107,7 +110,7 @@ export function initialState(settings: Settings): State {
     settings,
     phase: { name: "following" },
     reason: "it has not read the database yet",
-    lineage: { formerClusters: [], repairedAtMs: 0 },
+    lineage: { formerClusters: [], epochSeenMs: 0, repairedAtMs: 0 },
     peers: { reports: [], linked: [], everLinked: [] },
     sentAt: { ms: 0, wallMs: 0 },
     standbys: [],
@@ -123,7 +126,8 @@ export function hasTerm({ phase: { name } }: State): boolean {
 export function checkInvariants(state: State): void {
   const { settings, phase, view, survivor, won, standbys } = state;
   assert(view || phase.name === "following" || phase.name === "replaced", "a decision rests on a read");
-  assert(!hasTerm(state) || (won && state.triedSequence >= 0), "a term begins with a reported takeover");
+  assert(!hasTerm(state) || won, "a term begins with a takeover");
+  assert(!survivor || state.triedSequence >= 0, "a daemon that has served reports its takeover");
   assert(phase.name !== "proving" || won?.loss, "only a marked head needs a proof");
   assert(!survivor?.head.loss, "a marked journal is neither proven nor covered by a recovery");
   assert(!survivor || survivor.head.daemon === settings.daemon, "a survivor keeps only its own journal");

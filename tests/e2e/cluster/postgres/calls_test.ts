@@ -264,3 +264,21 @@ Deno.test("only a replica that could be promoted counts as one", { ignore }, asy
   await replica.follow(server);
   await eventually("the replica counts", () => calls.servers.hasReplica());
 });
+
+Deno.test("a takeover has certainly failed only if the server has rolled it back", { ignore }, async () => {
+  await using server = await PostgresServer.create();
+  using calls = openCalls(server.url);
+  await swap(calls, undefined, "first");
+  const takeOver = () =>
+    calls.takeOver({ identity: {}, expected: Buffer.from("first"), head: Buffer.from("second") });
+  await server.configure({ default_transaction_read_only: "on" });
+  // The first attempt is on the open connection, and the second fails at its login.
+  for (let count = 0; count < 2; count++) {
+    await rejects(takeOver(), { ambiguous: false, reason: "read-only" });
+  }
+
+  await server.configure({ default_transaction_read_only: "off", synchronous_standby_names: "missing" });
+  await rejects(takeOver(), { ambiguous: true });
+  // The abandoned one still has the head locked.
+  await rejects(takeOver(), { ambiguous: false, reason: "unreplicated" });
+});

@@ -1,6 +1,9 @@
 // A former primary, a mistaken promotion or a copy of the database never makes two lock services [P-176].
 import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { existsSync } from "node:fs";
 import { connect } from "../../../../client/mod.ts";
+import type { ActiveDaemon } from "../../../../server/store/election.ts";
+import { decodeValue, encodeValue } from "../../../../server/store/kv/keys.ts";
 import { endPause } from "../../../support/daemon/backup.ts";
 import { runCommand } from "../../../support/daemon/command.ts";
 import {
@@ -29,6 +32,8 @@ import { NO_POSTGRES, PostgresServer, urlOf } from "../../../support/postgres/se
 
 const ignore = NO_POSTGRES !== undefined;
 const withDns = { ignore: ignore || NO_NAMESPACES !== undefined };
+const FAKETIME = `/usr/lib/${Deno.build.arch}-linux-gnu/faketime/libfaketimeMT.so.1`;
+const withFaketime = { ignore: ignore || !existsSync(FAKETIME) };
 const DAILY = { every: "24h" };
 
 /** Resolves to the token of a new lease, or to undefined if it is refused. */
@@ -170,6 +175,50 @@ Deno.test("a standby that has taken over on the former primary stops", { ignore 
   await untilLogged([second], /has seen being replaced/);
   await checkOneService([first, second], pair.primary);
 });
+
+/** Starts a daemon whose wall clock is an hour behind. */
+function startBehind(url: string): Promise<DaemonProcess> {
+  const environment = { LD_PRELOAD: FAKETIME, FAKETIME: "-1h", FAKETIME_DONT_FAKE_MONOTONIC: "1" };
+  return startDaemonProcess({ flags: ["--postgres", url], permissions: ["-A"], environment });
+}
+
+for (const finder of ["its report", "the new active server", "the server itself"]) {
+  Deno.test(`a clock that is behind does not hide a split from ${finder}`, withFaketime, async () => {
+    await using pair = await PostgresPair.create({ isSynchronous: false });
+    const [former, promoted] = pair.servers;
+    using toFormer = await Relay.open(former.port);
+    using toPromoted = await Relay.open(promoted.port);
+    const at = ({ port }: Relay) => ({ host: "127.0.0.1", port });
+    await using first = await startBehind(urlOf([former, at(toPromoted)]));
+    await untilGuarded(former);
+    const head = await headIn(former);
+    ok(Date.now() - head.writtenAtMs! > 3_000_000, "libfaketime sets the clock back");
+    // The second server reaches the first one's peer port only through a relay.
+    const [{ value }] = await former.query("select value from distrilock where key = 'active'") as [
+      { value: Uint8Array },
+    ];
+    const active = decodeValue<ActiveDaemon>(value)!;
+    using toFirst = await Relay.open(active.port);
+    const relayed = encodeValue({ ...active, port: toFirst.port }).toHex();
+    await former.query(`update distrilock set value = '\\x${relayed}' where key = 'active'`);
+    await using second = await startOnPostgres(urlOf([at(toFormer), promoted]));
+    await untilGuarded(former, 1);
+
+    for (const relay of [toFormer, toPromoted, toFirst]) relay.partition();
+    await pair.promote();
+    await untilLogged([second], /"store.recovery"/);
+    await pause(1_000);
+    equal(await tryToTake(first, "granted on the former primary"), 201);
+    const relays = {
+      "its report": toFirst,
+      "the new active server": toFormer,
+      "the server itself": toPromoted,
+    };
+    relays[finder as keyof typeof relays].heal();
+    await untilLogged([finder === "the server itself" ? first : second], /"store.split"/);
+    await eventually("the pause begins again", () => recoveriesOf(first, second).length > 1, FAILOVER_MS);
+  });
+}
 
 Deno.test("a server whose connection outlasts the move of its address follows it", { ignore }, async () => {
   await using pair = await PostgresPair.create({ isSynchronous: false });

@@ -55,3 +55,21 @@ Deno.test("a restart behind a paused pooler does not prevent a later failover", 
   deepEqual(recoveriesOf(active, standby), []);
   deepEqual(active.log.filter(({ event }) => event === "store.two_primaries"), []);
 });
+
+Deno.test("a pooler that is down for 12 s ends no lock", { ignore }, async () => {
+  await using pair = await PostgresPair.create({ isSynchronous: false });
+  await using stack = new AsyncDisposableStack();
+  const pooler = await startPgBouncer(pair.primary);
+  stack.use(pooler);
+  await using active = await startOnPostgres(pooler.url);
+  await using standby = await startOnPostgres(pooler.url);
+  await untilGuarded(pair.primary, 1);
+  await using client = await connectToAll([active, standby]);
+  await using lock = await client.acquire("a");
+  await Promise.all([stack.disposeAsync(), pause(12_000)]);
+  await using _restarted = await startPgBouncer(pair.primary, pooler.port);
+  await untilGranting(standby);
+  equal(await lock.verify(), true);
+  deepEqual(recoveriesOf(active, standby), []);
+  await lock.release();
+});

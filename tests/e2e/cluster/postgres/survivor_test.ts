@@ -13,6 +13,7 @@ import {
   openCalls,
   recoveriesOf,
   startOnPostgres,
+  startService,
   tryToTake,
   untilGranting,
   untilGuarded,
@@ -25,16 +26,6 @@ import { NO_POSTGRES, PostgresServer, ROLE, urlOf } from "../../../support/postg
 
 const ignore = NO_POSTGRES !== undefined;
 const DAILY = { every: "24h" };
-
-/** Starts an asynchronous pair and two daemons, of which the first is active. */
-async function startService(...flags: string[]) {
-  await using stack = new AsyncDisposableStack();
-  const pair = stack.use(await PostgresPair.create({ isSynchronous: false }));
-  const active = stack.use(await startOnPostgres(pair.url, ...flags));
-  const standby = stack.use(await startOnPostgres(pair.url, ...flags));
-  await untilGuarded(pair.primary, 1);
-  return Object.assign(stack.move(), { pair, active, standby, daemons: [active, standby] });
-}
 
 Deno.test(
   "[smoke:postgres] switchovers only delay sessions, leases and a running job",
@@ -59,6 +50,12 @@ Deno.test(
     ok(ran && await lock.verify());
     deepEqual([await tryToTake(standby, "session"), await tryToTake(standby, "lease")], [423, 423]);
     deepEqual(recoveriesOf(...daemons), []);
+    const { output } = await runCommand(standby.url, ["status"]);
+    match(output, /has taken over because it has proved that the last failover lost nothing/);
+    const states = service.active.log.filter(({ event }) => event === "cluster.state").map(({ state }) =>
+      state
+    );
+    match(states.join(), /serving,following,.*taking-over,restoring,(proving,)?serving$/);
   },
 );
 
@@ -171,7 +168,7 @@ Deno.test("a server that its standby has replaced in the lost commits has no pro
 });
 
 Deno.test("a standby that has taken over in the lost commits says so as it leaves", { ignore }, async () => {
-  await using service = await startService("--default-grace=60s");
+  await using service = await startService("--default-grace=60s", "--drain-timeout=1s");
   const { pair, active, standby } = service;
   await pair.stopReplication();
   active.kill("SIGSTOP");

@@ -16,7 +16,7 @@ import { takeOver } from "../../../support/etcd/take_over.ts";
 import { eventually, pause } from "../../../support/eventually.ts";
 import { FakePostgres } from "../../../support/postgres/fake_postgres.ts";
 
-const NEW: Lineage = { formerClusters: [], repairedAtMs: 0 };
+const NEW: Lineage = { formerClusters: [], epochSeenMs: 0, repairedAtMs: 0 };
 const at = (timeline: number, clusterId = "a") => ({ clusterId, timeline });
 
 function headOf(fields: Partial<Head> = {}): Head {
@@ -45,16 +45,20 @@ Deno.test("[P-176] only a later timeline of the same table, with the option on b
     [true, declared, at(3, "b"), "rollback"],
   ] as const;
   for (const [index, [hasOption, head, identity, cause]] of cases.entries()) {
-    equal(findLoss(accept(NEW, identity, head)!, identity, head, hasOption)?.cause, cause, `case ${index}`);
+    equal(
+      findLoss(accept(NEW, identity, head, 0)!, identity, head, hasOption)?.cause,
+      cause,
+      `case ${index}`,
+    );
   }
 });
 
 Deno.test("[P-176] a former database is refused until it has a later repair", () => {
   for (const successor of [at(2), at(1, "b")]) {
-    let lineage = accept(NEW, at(1), headOf({ repairedAtMs: 1 }))!;
-    lineage = accept(lineage, successor, headOf({ ...successor, repairedAtMs: 2 }))!;
+    let lineage = accept(NEW, at(1), headOf({ repairedAtMs: 1 }), 0)!;
+    lineage = accept(lineage, successor, headOf({ ...successor, repairedAtMs: 2 }), 0)!;
     const isAccepted = (repairedAtMs: number) => {
-      const next = accept(lineage, at(1), headOf({ repairedAtMs }));
+      const next = accept(lineage, at(1), headOf({ repairedAtMs }), 0);
       lineage = next ?? lineage;
       return next !== undefined;
     };
