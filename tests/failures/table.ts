@@ -368,8 +368,9 @@ const STORE_ROWS: readonly Row[] = [
   {
     failure:
       "PostgreSQL fails over, with [`--postgres-lossless-failover`](deployment/postgres.md#with-synchronous-replication)",
-    heldLocks: "Kept, if the new primary serves within 20 s. A leader may lose its term.",
-    newRequests: "Wait for the new primary.",
+    heldLocks:
+      "Kept, if the new primary serves within 20 s. Then holders are warned. A leader may lose its term.",
+    newRequests: "Wait for the new primary. No pause follows, however long it takes.",
     trials: lasting([5, 20], "the database has no primary", ["postgres"], (ms) => ({
       keeps: ALL_BUT_LEADERS,
       mayRefuse: true,
@@ -393,8 +394,17 @@ const STORE_ROWS: readonly Row[] = [
     })),
   },
   {
-    failure: "PostgreSQL takes over 15 s to fail over, without that option",
-    heldLocks: "Lost, as after a repair. Holders are warned.",
+    failure:
+      "The same, while the active server is told to stop, as in a node drain ([tested separately](../tests/e2e/cluster/postgres/maintenance_test.ts))",
+    heldLocks: "Kept. That server finishes the failover before it exits.",
+    newRequests: "Wait for the new primary.",
+    trials: [],
+  },
+  {
+    failure: "PostgreSQL takes longer to fail over, without that option",
+    heldLocks:
+      "Lost, as after a repair, unless the active server reaches the new primary within 14 s of its last commit. " +
+      "Holders are warned. If that server survives, no lease, job record or value is forgotten.",
     newRequests: "Pause for 65 s after the promotion, or for the longest grace period in use.",
     trials: [{
       title: "a replica that is behind is promoted after no primary for 17 s",

@@ -90,10 +90,8 @@ async function load(edit?: string): Promise<Machine> {
     Deno.writeTextFileSync(`${copy.path}/${name}`, source);
   }
   const folder = edit ? `${copy.path}/` : SOURCE;
-  const modules = await Promise.all(
-    ["state", "machine", "heads"].map((name) => import(`${folder}${name}.ts`)),
-  );
-  return Object.assign({}, ...modules);
+  const urls = ["state", "machine", "heads"].map((name) => `${folder}${name}.ts`);
+  return Object.assign({}, ...await Promise.all(urls.map((url) => import(url))));
 }
 
 for (const [name, scenario] of Object.entries<Scenario>(SCENARIOS)) {
