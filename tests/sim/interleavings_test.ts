@@ -1,5 +1,7 @@
 // No failover keeps the locks unless it has lost nothing, and each condition of the proof is needed [P-176].
 import { deepEqual, equal, ok } from "node:assert/strict";
+import { relative } from "node:path";
+import { fileURLToPath } from "node:url";
 import { temporaryDirectory } from "../support/daemon/daemon.ts";
 import { slowTest } from "../support/short_run.ts";
 import { explore, type Scenario } from "./interleavings.ts";
@@ -43,7 +45,7 @@ const PLANTED: Record<string, [edit: string, scenario: keyof typeof SCENARIOS]> 
   ],
   "there is no time limit": ["proof: elapsedMs < DRIFT_FACTOR * guard.ms => true", "a new daemon"],
   "the time counts from the acknowledgement": [
-    "machine: { ...state, lineage: withAcknowledged(state.lineage, event.head) } => { ...state, sentAt: now }",
+    "machine: onAcknowledged(state, event => onAcknowledged({ ...state, sentAt: now }, event",
     "a slow acknowledgement",
   ],
   "the first promotion's claim also counts for the second": [
@@ -60,7 +62,7 @@ const PLANTED: Record<string, [edit: string, scenario: keyof typeof SCENARIOS]> 
     "two standbys",
   ],
   "a takeover with an unknown outcome counts as refused": [
-    'machine: === "unknown") return act(state) => === "unknown") return act({ ...ended, triedSequence: 0 })',
+    'standby: === "unknown") return act(state) => === "unknown") return act({ ...ended, triedSequence: 0 })',
     "a standby's lost response",
   ],
   "a survivor without a copy trusts a replica that lags": [
@@ -68,11 +70,11 @@ const PLANTED: Record<string, [edit: string, scenario: keyof typeof SCENARIOS]> 
     "two standbys",
   ],
   "a takeover in flight is not reported": [
-    "machine: triedSequence: triedSequenceOf(state) => triedSequence: state.triedSequence",
+    "news: triedSequence: triedSequenceOf(state) => triedSequence: state.triedSequence",
     "a standby's lost response",
   ],
   "a standby takes over after it has left": [
-    "machine: before.hasLeft ||  => ",
+    "standby: before.hasLeft ||  => ",
     "a change or a lost response",
   ],
 };
@@ -89,9 +91,14 @@ async function load(edit?: string): Promise<Machine> {
     }
     Deno.writeTextFileSync(`${copy.path}/${name}`, source);
   }
-  const folder = edit ? `${copy.path}/` : SOURCE;
-  const urls = ["state", "machine", "heads"].map((name) => `${folder}${name}.ts`);
-  return Object.assign({}, ...await Promise.all(urls.map((url) => import(url))));
+  const folder = edit ? `${copy.path}/` : fileURLToPath(SOURCE);
+  const paths = ["state", "machine", "news", "heads"].map((name) => `${folder}${name}.ts`);
+  return Object.assign(
+    {},
+    ...await Promise.all(
+      paths.map((path) => import(new URL("./" + relative(import.meta.dirname!, path), import.meta.url).href)),
+    ),
+  );
 }
 
 for (const [name, scenario] of Object.entries<Scenario>(SCENARIOS)) {

@@ -5,13 +5,9 @@
  * @module
  */
 import type { stampOf } from "../../server/store/kv/failover/heads.ts";
-import type {
-  Action,
-  Event,
-  reportOf,
-  step,
-  TakeoverOutcome,
-} from "../../server/store/kv/failover/machine.ts";
+import type { Action, Event, TakeoverOutcome } from "../../server/store/kv/failover/events.ts";
+import type { step } from "../../server/store/kv/failover/machine.ts";
+import type { reportOf } from "../../server/store/kv/failover/news.ts";
 import type { initialState, State } from "../../server/store/kv/failover/state.ts";
 import type { JournalCopy } from "../../server/store/kv/journal_copy.ts";
 import type { Head } from "../../server/store/kv/keys.ts";

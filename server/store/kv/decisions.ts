@@ -5,7 +5,8 @@
  */
 import type { Clock } from "../../runtime/clock.ts";
 import type { Log } from "../../runtime/log.ts";
-import { type Action, type Event, step } from "./failover/machine.ts";
+import type { Action, Event } from "./failover/events.ts";
+import { step } from "./failover/machine.ts";
 import { initialState, type Settings, type State } from "./failover/state.ts";
 import type { KvJournal } from "./journal.ts";
 

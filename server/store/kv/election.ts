@@ -14,7 +14,7 @@ import type { ActiveState, Candidate, Election, Term } from "../election.ts";
 import { JournalError } from "../journal/format.ts";
 import { Decisions } from "./decisions.ts";
 import { describeOutage, KvFault } from "./driver.ts";
-import type { Action } from "./failover/machine.ts";
+import type { Action } from "./failover/events.ts";
 import type { PeerReport } from "./failover/peers.ts";
 import { mustStay } from "./failover/precedence.ts";
 import { hasIdentityChanged } from "./identity.ts";

@@ -7,7 +7,7 @@ import type { Clock } from "../../runtime/clock.ts";
 import type { ActiveDaemon } from "../election.ts";
 import type { Decisions } from "./decisions.ts";
 import type { DatabaseServers } from "./driver.ts";
-import { reportOf } from "./failover/machine.ts";
+import { reportOf } from "./failover/news.ts";
 import type { PeerReport, PeerResponse } from "./failover/peers.ts";
 import type { KvTerm } from "./term.ts";
 

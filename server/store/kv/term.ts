@@ -12,7 +12,7 @@ import type { Persistence } from "../store.ts";
 import type { Decisions } from "./decisions.ts";
 import { KvFault } from "./driver.ts";
 import { stampOf } from "./failover/heads.ts";
-import type { PutBack } from "./failover/machine.ts";
+import type { PutBack } from "./failover/events.ts";
 import type { Verdict } from "./failover/proof.ts";
 import { type Chunk, chunkOf, KvJournal, type KvJournalOptions } from "./journal.ts";
 import { JournalCopy } from "./journal_copy.ts";

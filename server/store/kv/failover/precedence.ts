@@ -12,7 +12,7 @@ import { lossPauseMsAfter } from "./heads.ts";
 import type { SuspectedLoss } from "./lineage.ts";
 import { type PeerReport, reportFrom } from "./peers.ts";
 import { claimOf, isOvertaken } from "./proof.ts";
-import type { State } from "./state.ts";
+import { type State, viewOf } from "./state.ts";
 
 /** How long a takeover waits for a daemon that is silent, or still serves another database. */
 export const SILENT_PEER_MS = 5_000;
@@ -32,7 +32,8 @@ export interface Precedence {
 
 /** Decides whether to take over the database that was last read, in which `loss` was found. */
 export function precedenceAfter(state: State, loss: SuspectedLoss, nowMs: number): Precedence {
-  const { survivor, view: { head, identity, lossSinceMs = nowMs } = { identity: {} } } = state;
+  const { survivor } = state;
+  const { head, identity, lossSinceMs = nowMs } = viewOf(state);
   if (loss.isSplit) return { mustWait: false, reason: "a server has kept serving on a former primary" };
   if (head && isOtherCluster(head, identity)) return { mustWait: false, reason: "the database was moved" };
   const waitedMs = nowMs - lossSinceMs;

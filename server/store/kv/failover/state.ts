@@ -119,17 +119,27 @@ export function initialState(settings: Settings): State {
   };
 }
 
+export function viewOf({ view }: State): View {
+  assert(view, "a decision rests on a read");
+  return view;
+}
+
 export function hasTerm({ phase: { name } }: State): boolean {
   return name === "restoring" || name === "proving" || name === "serving";
 }
 
 export function checkInvariants(state: State): void {
-  const { settings, phase, view, survivor, won, standbys } = state;
-  assert(view || phase.name === "following" || phase.name === "replaced", "a decision rests on a read");
+  const { settings, phase, survivor, won, standbys } = state;
   assert(!hasTerm(state) || won, "a term begins with a takeover");
   assert(!survivor || state.triedSequence >= 0, "a daemon that has served reports its takeover");
   assert(phase.name !== "proving" || won?.loss, "only a marked head needs a proof");
   assert(!survivor?.head.loss, "a marked journal is neither proven nor covered by a recovery");
   assert(!survivor || survivor.head.daemon === settings.daemon, "a survivor keeps only its own journal");
   assert(!standbys.includes(settings.daemon), "a daemon is not its own standby");
+}
+
+/** Includes a takeover that is in flight. */
+export function triedSequenceOf({ phase, view, triedSequence }: State): number {
+  const isInFlight = phase.name === "taking-over" && phase.sent !== undefined;
+  return isInFlight ? Math.max(triedSequence, view!.head?.sequence ?? 0) : triedSequence;
 }

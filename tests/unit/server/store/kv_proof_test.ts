@@ -3,7 +3,8 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { FORMAT } from "../../../../server/store/journal/format.ts";
 import { stampOf } from "../../../../server/store/kv/failover/heads.ts";
-import { type Action, type Event, step } from "../../../../server/store/kv/failover/machine.ts";
+import type { Action, Event } from "../../../../server/store/kv/failover/events.ts";
+import { step } from "../../../../server/store/kv/failover/machine.ts";
 import { afterRead, afterSend, claimOf, survivorOf } from "../../../../server/store/kv/failover/proof.ts";
 import { initialState } from "../../../../server/store/kv/failover/state.ts";
 import { JournalCopy } from "../../../../server/store/kv/journal_copy.ts";
