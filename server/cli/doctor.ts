@@ -55,7 +55,7 @@ export async function runDoctor(
 async function examineDatabase(database: Database, config: Config): Promise<readonly Finding[]> {
   const { findings, isEmpty } = await database.examine(config);
   if (isEmpty || worstOf(findings) === "fail") return findings;
-  const isDamaged = () => database.withJournal(config, (driver) => isKvDamaged(driver, SYSTEM_CLOCK));
+  const isDamaged = () => database.withJournal(config, isKvDamaged);
   return [...findings, ...await checkJournal(isDamaged)];
 }
 

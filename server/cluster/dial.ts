@@ -10,7 +10,7 @@ import { TlsSocket } from "../net/tls_socket.ts";
 import { within } from "../runtime/within.ts";
 import type { ActiveDaemon } from "../store/election.ts";
 import type { PeerReport } from "../store/kv/failover/peers.ts";
-import type { Exchange } from "../store/kv/messenger.ts";
+import type { Exchange } from "../store/postgres/messenger.ts";
 import { type Hello, MessageReader, writeJson } from "./wire.ts";
 
 /** The time for connecting, and again for the response. */

@@ -9,7 +9,6 @@ import type { ServiceContext } from "../service.ts";
 import type { KvDriver } from "../store/kv/driver.ts";
 import { KvElection, type KvElectionOptions } from "../store/kv/election.ts";
 import { newDaemonId } from "../store/election.ts";
-import { exchangeReports } from "./dial.ts";
 import type { HostMonitor } from "./host_monitor.ts";
 import { ClusterNode, type NodeOptions, stepDownMsOf } from "./node.ts";
 
@@ -33,7 +32,9 @@ export interface Database {
 
 /** A daemon's connection to its database, which the node closes when it stops. */
 export interface DatabaseConnection
-  extends Pick<KvElectionOptions, "driver" | "sizes">, Pick<NodeOptions, "peer" | "readDatabase"> {
+  extends
+    Pick<KvElectionOptions, "driver" | "replication" | "sizes">,
+    Pick<NodeOptions, "peer" | "readDatabase"> {
   /** If it is, the traffic between the daemons is encrypted too. */
   readonly isEncrypted: boolean;
   readonly monitor?: Pick<HostMonitor, keyof HostMonitor> | undefined;
@@ -52,7 +53,7 @@ export async function joinThrough(
   const stepDownMs = stepDownMsOf(limits.clusterValidityMs);
   const roundTripMs = () => monitor?.roundTripMs ?? 0;
   const id = newDaemonId();
-  const peers = { daemon: id, name: context.serverName, exchange: exchangeReports };
+  const peers = { daemon: id, name: context.serverName };
   const election = new KvElection({ ...connection, ...peers, clock, limits, log, stepDownMs, roundTripMs });
   for (const resource of [...resources, monitor]) election.resources.use(resource);
   const readAll = readDatabase && (async () => ({ ...await readDatabase(), ...election.status }));

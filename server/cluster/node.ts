@@ -65,6 +65,8 @@ const SETTLE_MS = 3_000;
 const STEP_DOWN_FRACTION = 0.9;
 /** How long a stopping standby waits for the responses to forwarded HTTP requests, and to its proxies. */
 const RESPONSE_WAIT_MS = 1_000;
+/** An ordinary handover takes less. */
+const STAYING_NOTICE_MS = 3_000;
 /** How long a slow daemon leaves a takeover to the others. It is limited, because none may be fast. */
 const DEFER_MS = 2_000;
 /** How often the active daemon tells its {@link TakeoverBackoff} that it is serving. */
@@ -307,29 +309,41 @@ export class ClusterNode {
     if (this.#role.name === "active") await this.#role.service.drain();
     else await this.#drainStandby(this.#drainEndsMs);
     await this.#until(() => this.#isStopping || this.#proxies.isEmpty, this.#drainEndsMs - clock.now());
-    await this.#handOver(this.#drainEndsMs);
+    await this.#awaitSuccessor(this.#drainEndsMs);
   }
 
   /**
    * Stays until a failover of the database no longer depends on this daemon. If one is in progress, this
    * daemon first finishes it in a new term.
    */
-  async #handOver(endsMs: number): Promise<void> {
-    const { election } = this.#options;
-    const leftMs = () => endsMs - this.#context.clock.now();
-    while (election.mustStay && !this.#isStopping && !this.#own?.standbys.damage && leftMs() > 0) {
-      const role = this.#role;
-      // The database may have stopped together with this daemon. Clients stay connected until it is back.
-      if (
-        role.name === "active" && !await role.service.gate.confirmed(Math.min(leftMs(), RESPONSE_WAIT_MS))
-      ) {
-        if (this.#isStopping || this.#role !== role) continue;
-        const finished = role.service.finish();
-        await within(role.term.handOver?.() ?? role.term.release(), leftMs());
-        await finished;
-      }
-      await this.#until(() => this.#isStopping || !election.mustStay, election.eagerPollMs);
+  async #awaitSuccessor(endsMs: number): Promise<void> {
+    const [{ election }, { clock, log }] = [this.#options, this.#context];
+    const mustStay = () => election.mustStay === true && !this.#isStopping && !this.#own?.standbys.damage;
+    const finding = "This server waits for the database before it exits, because a failover would end all " +
+      "locks without it. Do not kill it, unless the database is meant to stay down.";
+    const timer = setTimeout(() => log.warn("server.staying", { finding }), STAYING_NOTICE_MS);
+    while (mustStay() && clock.now() < endsMs) {
+      if (this.#role.name === "active") await this.#tryToYield(this.#role, endsMs);
+      await this.#until(() => !mustStay(), election.eagerPollMs);
     }
+    clearTimeout(timer);
+    if (mustStay()) {
+      log.warn("server.stop_incomplete", { finding: "--drain-timeout has passed without a handover." });
+    }
+  }
+
+  /**
+   * The database may have stopped together with this daemon. Its clients then stay connected until it is
+   * back.
+   */
+  async #tryToYield(role: Role & { name: "active" }, endsMs: number): Promise<void> {
+    const { service, term } = role;
+    const leftMs = () => endsMs - this.#context.clock.now();
+    const outage = await service.gate.confirmed(Math.min(leftMs(), RESPONSE_WAIT_MS));
+    if (outage || this.#isStopping || this.#role !== role) return;
+    const finished = service.finish();
+    await within(term.yield?.() ?? term.release(), leftMs());
+    await finished;
   }
 
   async #drainStandby(endsMs: number): Promise<void> {

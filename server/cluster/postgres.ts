@@ -15,7 +15,9 @@ import { type FaultReason, KvFault, orFault } from "../store/kv/driver.ts";
 import { Denials } from "../store/postgres/denials.ts";
 import { PostgresHistoryTable } from "../store/postgres/history_table.ts";
 import { PostgresCalls, type PostgresOptions } from "../store/postgres/postgres_calls.ts";
+import { replicationOn } from "../store/postgres/replication.ts";
 import { CredentialFiles } from "./credential_files.ts";
+import { exchangeReports } from "./dial.ts";
 import { type Database, joinThrough } from "./join.ts";
 import type { ClusterNode } from "./node.ts";
 
@@ -61,6 +63,7 @@ async function join(context: ServiceContext): Promise<ClusterNode> {
   failing.move();
   return await joinThrough(context, {
     driver: calls,
+    replication: (host) => replicationOn(calls, calls.servers, exchangeReports, host),
     peer,
     isEncrypted: options.sslMode === "require" || options.sslMode === "verify-full",
     readDatabase: async () => ({ postgres: await orFault(() => calls.readState()) }),

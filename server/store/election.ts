@@ -180,7 +180,7 @@ export interface Term {
   /** Commits what is pending, and ends the term so that a standby can take over at once. */
   release(): Promise<TermEnd>;
   /** Like {@link release}, for a daemon that then keeps polling while {@link Election.mustStay} is true. */
-  handOver?(): Promise<TermEnd>;
+  yield?(): Promise<TermEnd>;
   /** Ends the term without confirming any more output. */
   close(): void;
 }

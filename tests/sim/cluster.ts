@@ -208,7 +208,7 @@ export class Server {
       jobWatchIntervalMs: 2_000,
       joinCluster: (context) =>
         joinThrough(context, {
-          driver: database.connect(context.limits.storeCallMs),
+          ...database.connect(context.limits.storeCallMs),
           peer: peerAddressOf(context.config),
           isEncrypted: false,
           sizes,

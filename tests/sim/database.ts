@@ -5,7 +5,7 @@
  */
 import { Buffer } from "node:buffer";
 import type { Transaction } from "../../server/store/etcd/transactions.ts";
-import { type KvDriver, KvFault } from "../../server/store/kv/driver.ts";
+import { KvFault } from "../../server/store/kv/driver.ts";
 import { etcdKeys } from "../../server/store/etcd/traits.ts";
 import { decodeChunk, type Keys } from "../../server/store/kv/keys.ts";
 import { POSTGRES, POSTGRES_KEYS } from "../../server/store/postgres/traits.ts";
@@ -50,9 +50,9 @@ export class Database {
   }
 
   /** Returns a client for the current process. */
-  connect(callMs: number): KvDriver {
+  connect(callMs: number): ReturnType<FakeEtcd["connection"]> {
     const { host } = this.world.current;
-    return this.state.driver({
+    return this.state.connection({
       close() {},
       transact: (transaction, timeoutMs = callMs) =>
         this.#call(() => this.#transact(this.#serverFor(host), transaction), timeoutMs),

@@ -201,7 +201,7 @@ function repair({ world, database }: Cluster): Process {
   operator.after(
     0,
     () =>
-      repairKv(database.connect(2_000), SYSTEM_CLOCK, { cause: "rollback" })
+      repairKv(database.connect(2_000).driver, SYSTEM_CLOCK, { cause: "rollback" })
         .catch((error) => world.log(`repair fails: ${error}`)),
   );
   return operator;

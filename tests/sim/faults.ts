@@ -409,7 +409,8 @@ function damageJournal({ cluster, application: { checker }, random }: Context): 
       : Buffer.concat(journalFiles(disk).map(({ bytes }) => bytes));
     const jobs = intactJobs(journal);
     checker.forgetJobs(({ name, due }) => (jobs.get(name)?.covered ?? 0) >= due);
-    const repair = () => isOnDatabase ? repairKv(database.connect(2_000), SYSTEM_CLOCK) : runRepair(config);
+    const repair = () =>
+      isOnDatabase ? repairKv(database.connect(2_000).driver, SYSTEM_CLOCK) : runRepair(config);
     for (;;) {
       try {
         await repair();

@@ -26,6 +26,10 @@ export interface Scenario {
   readonly ticks: readonly number[];
   readonly writes: number;
   readonly promotions: number;
+  /** Whether the second replica has only followed the first primary, and so gets the same timeline. */
+  readonly isTwin?: boolean;
+  /** Whether no daemon moves before the first promotion, which other scenarios cover. */
+  readonly startsPromoted?: boolean;
   /** How often a daemon may hand over, leave, get other standbys, or get a response late or never. */
   readonly changes: number;
 }
@@ -39,7 +43,7 @@ export interface Result {
 }
 
 /** Rows and daemons are indexes into the model's tables. */
-interface World extends Pick<Scenario, "writes" | "changes"> {
+interface World extends Pick<Scenario, "writes" | "promotions" | "changes"> {
   readonly tick: number;
   readonly timeline: number;
   readonly primary: number;
@@ -66,9 +70,9 @@ export function explore(machine: Machine, scenario: Scenario): Result {
   const result = () => ({ states: seen.size, provenTimelines: [...model.provenTimelines].sort() });
   for (let level = [model.start()], next: World[] = []; level.length > 0; [level, next] = [next, []]) {
     for (const world of level.values().flatMap((world) => model.successorsOf(world))) {
-      const { tick, timeline, writes, changes, primary, replica, daemons, released } = world;
+      const { tick, promotions, writes, changes, primary, replica, daemons, released } = world;
       const key = `${
-        String.fromCharCode(tick, timeline, writes, changes, primary, replica)
+        String.fromCharCode(tick, promotions, writes, changes, primary, replica)
       }${daemons} ${released}`;
       if (seen.has(key) || model.isHarmless(world)) continue;
       seen.add(key);
@@ -107,7 +111,13 @@ function keyOfDaemon({ state, task, terms }: Daemon): unknown {
     !guard.standbys.includes(settings.daemon);
   return [
     [settings.daemon, task, terms, triedSequence, hasLeft, state.replicaSeenAtMs !== undefined],
-    [lineage.epoch?.timeline, lineage.acknowledged, peers.previous?.term[0]],
+    [
+      lineage.epoch?.timeline,
+      lineage.acknowledged?.sequence,
+      lineage.acknowledged?.token,
+      lineage.acknowledged?.term,
+      peers.previous?.term[0],
+    ],
     task.is !== "idle" &&
     [phase.name, standbys, (task.sent || task.is === "taking-over") && ticks(sentAt.ms)],
     task.is === "taking-over" && view!.head,
@@ -131,7 +141,10 @@ class Model {
 
   /** Lets the first daemon take over a new database and commit, and the listed ones follow it. */
   start(): World {
-    const { machine, scenario: { daemons: names, listed, hasSeenReplica = true, writes, changes } } = this;
+    const {
+      machine,
+      scenario: { daemons: names, listed, hasSeenReplica = true, writes, promotions, changes },
+    } = this;
     const surroundings = {
       machine,
       tickMs: 0,
@@ -173,6 +186,7 @@ class Model {
       daemons,
       released: [active.released!],
       writes,
+      promotions,
       changes,
       previous: undefined,
       move: "",
@@ -206,8 +220,8 @@ class Model {
   }
 
   *successorsOf(world: World): Generator<World> {
-    const { daemons: names, ticks, promotions } = this.scenario;
-    const { tick, timeline, primary, replica, daemons, writes, changes } = world;
+    const { daemons: names, ticks, isTwin, startsPromoted } = this.scenario;
+    const { tick, timeline, primary, replica, daemons, writes, promotions, changes } = world;
     const after = (move: string, fields: Partial<World>): World => ({
       ...world,
       ...fields,
@@ -215,14 +229,16 @@ class Model {
       move,
     });
     if (tick < ticks.length && writes > 0) yield after("time passes", { tick: tick + 1 });
-    if (timeline <= promotions && writes > 0) {
-      yield after("the replica catches up", { replica: primary });
-      yield after("the replica is promoted", {
-        timeline: timeline + 1,
+    if (promotions > 0 && writes > 0) {
+      if (!isTwin) yield after("the replica catches up", { replica: primary });
+      const promoted = {
         primary: replica,
-        replica: timeline < promotions ? replica : 0,
-      });
+        replica: promotions > 1 ? replica : 0,
+        promotions: promotions - 1,
+      };
+      yield after("the replica is promoted", { ...promoted, timeline: isTwin ? 2 : timeline + 1 });
     }
+    if (startsPromoted && timeline === 1) return;
     for (const [index, daemon] of daemons.entries()) {
       for (const { name, daemon: next, isChange, written, released } of this.#movesOf(world, daemon)) {
         if ((written !== undefined && writes === 0) || (isChange && changes === 0)) continue;

@@ -4,7 +4,6 @@
  * @module
  */
 import { KvFault, orFault } from "../../store/kv/driver.ts";
-import { checkSolePrimary } from "../../store/kv/rivals.ts";
 import type { PostgresHistoryTable } from "../../store/postgres/history_table.ts";
 import type { PostgresCalls, PostgresState } from "../../store/postgres/postgres_calls.ts";
 import { forecastFailover, type PostgresWarning, postgresWarnings } from "../postgres_health.ts";
@@ -19,7 +18,7 @@ export async function checkPostgres(
   const connection = findings("connection");
   const installation = await orFault(async () => {
     await calls.connect();
-    await checkSolePrimary(calls);
+    await calls.checkSolePrimary();
     return await calls.readInstallation();
   });
   if (installation instanceof KvFault) return { findings: [connection.fail(installation.message)] };

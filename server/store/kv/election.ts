@@ -9,18 +9,14 @@ import type { Guarantee } from "../../../client/protocol/messages.ts";
 import { assert } from "../../runtime/assert.ts";
 import type { Limits } from "../../runtime/limits.ts";
 import { type Log, Throttle, throttledLog } from "../../runtime/log.ts";
-import { constantTimeEqual } from "../../runtime/constant_time.ts";
-import type { ActiveState, Candidate, Election, Term } from "../election.ts";
+import type { ActiveDaemon, ActiveState, Candidate, Election, Term } from "../election.ts";
 import { JournalError } from "../journal/format.ts";
 import { Decisions } from "./decisions.ts";
 import { describeOutage, KvFault } from "./driver.ts";
 import type { Action } from "./failover/events.ts";
-import type { PeerReport } from "./failover/peers.ts";
 import { mustStay } from "./failover/precedence.ts";
 import { hasIdentityChanged } from "./identity.ts";
 import { HEARTBEAT_MS, type KvJournalOptions } from "./journal.ts";
-import { type Exchange, Messenger } from "./messenger.ts";
-import { Rivals } from "./rivals.ts";
 import { KvTerm } from "./term.ts";
 import { type ClusterState, type StoredHead, Terms } from "./terms.ts";
 
@@ -32,12 +28,26 @@ const SLOW_POLL_MS = 500;
  * A restore may stall for 1 ms per this many bytes of journal, which is longer than it usually takes in all.
  */
 const RESTORED_WEIGHT_PER_MS = 5_000;
-/** A standby may still know only an earlier term of this daemon. */
-const KEYS_MAX = 8;
 
 const REPLACED =
   "the database is one that a server has seen being replaced, such as a former primary. Point the " +
   'servers at the current one or, if that is gone for good, run "distrilock repair --rolled-back"';
+
+/** The I/O for a database whose replicas can be promoted. See the actions in `failover/events.ts`. */
+export interface Replication extends Disposable, Required<Pick<Election, "receive" | "leave">> {
+  /** The address of another server that accepts writes. */
+  readonly rival: string | undefined;
+  onRead(active: ActiveDaemon | undefined): void;
+  /** Reports to the previous daemon in the background, if that is due. */
+  report(previous: { readonly isServing: boolean }): void;
+  abandon(state: ClusterState): Promise<void>;
+  /** Resolves to the reason why `daemon` must not take over, if there is one. Rejects with a KvFault. */
+  findRival(daemon: ActiveDaemon): Promise<KvFault | undefined>;
+  /** Resolves once the term may serve. */
+  start(term: KvTerm, tellMs: number | undefined): Promise<void>;
+}
+
+export type ReplicationHost = Pick<KvJournalOptions, "clock" | "log"> & { readonly decisions: Decisions };
 
 /** Options of {@link KvElection}. */
 export interface KvElectionOptions
@@ -45,7 +55,7 @@ export interface KvElectionOptions
   /** This process's id, and its server name. */
   readonly daemon: string;
   readonly name: string;
-  readonly exchange: Exchange;
+  readonly replication?: ((host: ReplicationHost) => Replication) | undefined;
   readonly limits: Pick<Limits, "storeCallMs" | "clusterValidityMs" | "defaultGraceMs" | "graceMsMax">;
 }
 
@@ -60,11 +70,7 @@ export class KvElection implements Election {
   readonly #terms: Terms;
   readonly #throttledLog: Log;
   readonly #decisions: Decisions;
-  /** Undefined on etcd. */
-  readonly #messenger: Messenger | undefined;
-  readonly #rivals: Rivals | undefined;
-  /** The peer keys of this daemon's last terms. */
-  #keys: readonly string[] = [];
+  readonly #replication: Replication | undefined;
   /** What the last poll has found of the active daemon, if it got that far. */
   #activeState: ActiveState | undefined;
   #timeoutMs: number;
@@ -72,30 +78,25 @@ export class KvElection implements Election {
   #lastHead: { readonly id: string; readonly sinceMs: number } | undefined;
   /** The damage that the last poll has found, so that it is logged only once. */
   #damage: string | undefined;
-  /** Until the database has responded once, a failure is probably a wrong option. */
-  #hasReached = false;
 
   constructor(options: KvElectionOptions) {
-    const { driver, driver: { traits, servers, keys }, clock, daemon, name, limits } = this.#options =
-      options;
+    const { driver, driver: { traits }, clock, daemon, name, limits, replication } = this.#options = options;
     this.guarantee = traits.guarantee;
     this.#terms = new Terms(driver);
     this.#timeoutMs = traits.timeoutMsMin;
     const log = this.#throttledLog = throttledLog(options.log, this.resources.use(new Throttle()));
     const graceMs = Math.min(limits.defaultGraceMs, limits.graceMsMax);
     const { hasLosslessFailover = false } = traits;
-    const settings = { daemon, name, graceMs, hasReplicas: servers !== undefined, hasLosslessFailover };
+    const settings = { daemon, name, graceMs, hasReplicas: !!replication, hasLosslessFailover };
     const decisions = this.#decisions = new Decisions(settings, clock, options.log, log);
     this.resources.defer(() => driver.close());
-    if (!servers) return;
-    this.#messenger = this.resources.use(new Messenger({ ...options, decisions, servers }));
-    this.#rivals = new Rivals({ decisions, servers, keys, log });
-    this.receive = (key, report) => this.#receive(key, report);
+    this.#replication = this.resources.use(replication?.({ decisions, clock, log }));
+    this.receive = this.#replication?.receive;
   }
 
   /** Why this daemon is in its present state, and the address of a second primary, if there is one. */
   get status(): { readonly reason: string; readonly rival: string | undefined } {
-    return { reason: this.#decisions.state.reason, rival: this.#rivals?.writable };
+    return { reason: this.#decisions.state.reason, rival: this.#replication?.rival };
   }
 
   get mustStay(): boolean {
@@ -115,13 +116,13 @@ export class KvElection implements Election {
       if (!this.resources.disposed) candidate.onOutage(this.#report(error));
     }
     const isLive = this.#decisions.state.view?.isLive === true;
-    void this.#messenger?.report({ isServing: this.#activeState === "confirmed" && isLive });
+    this.#replication?.report({ isServing: this.#activeState === "confirmed" && isLive });
     return undefined;
   }
 
   async leave(): Promise<void> {
     this.#decisions.dispatch({ type: "leaving" });
-    await this.#messenger?.exchange();
+    await this.#replication?.leave();
   }
 
   close(): void {
@@ -132,27 +133,18 @@ export class KvElection implements Election {
    * Reads the database, and executes the actions that follow. "outrun" means that another write came first.
    */
   async #pollOnce(candidate: Candidate): Promise<Term | "outrun" | undefined> {
-    const [{ clock, driver }, decisions, { term }] = [this.#options, this.#decisions, candidate.daemon];
+    const [{ clock }, decisions, { term }] = [this.#options, this.#decisions, candidate.daemon];
     decisions.dispatch({ type: "polling" });
     const sentMs = clock.now();
     const state = await this.#terms.read(this.#timeoutMs);
-    const { stored, identity, tokenFloor, active } = state;
-    this.#hasReached = true;
+    const { stored, active } = state;
     this.#damage = undefined;
     const hasAddress = active !== undefined && active.port !== 0;
-    let action = decisions.dispatch({
-      type: "read",
-      identity,
-      head: stored?.head,
-      tokenFloor,
-      hasAddress,
-      term,
-    });
-    this.#messenger?.onRead(active);
+    let action = decisions.dispatch({ type: "read", ...state, head: stored?.head, hasAddress, term });
+    this.#replication?.onRead(active);
     if (action?.do === "start-term") return this.#startTerm(stored!, action);
     if (action?.do === "abandon") {
-      if (stored) await this.#rivals?.supersede(driver, stored.head, identity);
-      driver.servers?.leave();
+      await this.#replication?.abandon(state);
       throw new KvFault(REPLACED, { ambiguous: false, reason: "replaced" });
     }
     if (action?.do === "follow") {
@@ -175,13 +167,13 @@ export class KvElection implements Election {
   ): Promise<Term | "outrun" | undefined> {
     const decisions = this.#decisions;
     if (!state.stored) await this.#terms.checkIsEmpty();
-    const rival = await this.#rivals?.findBeforeTakeover();
+    const rival = await this.#replication?.findRival(daemon);
     if (mustProbe && !rival && !await this.#probe(state)) return "outrun";
     const action = decisions.dispatch({ type: "surveyed", hasRival: rival !== undefined, term: daemon.term });
     if (rival) throw rival;
     if (action?.do !== "take-over") return undefined;
-    this.#keys = [...new Set([daemon.key, ...this.#keys])].slice(0, KEYS_MAX);
     const won = await this.#terms.takeOver(state, action.head, daemon).catch((error) => {
+      // etcd applies the write that fills it up, although it reports an error.
       const isRefused = error instanceof KvFault && !error.ambiguous && error.reason !== "no-space";
       decisions.dispatch({ type: "takeover-ended", outcome: isRefused ? "refused" : "unknown" });
       throw error;
@@ -199,29 +191,13 @@ export class KvElection implements Election {
 
   #startTerm(won: StoredHead, { putBack, tellMs, isOutdated }: Action & { do: "start-term" }): KvTerm {
     const { limits: { storeCallMs: availableMs, clusterValidityMs: validForMs } } = this.#options;
-    const [decisions, log, messenger] = [this.#decisions, this.#throttledLog, this.#messenger];
+    const [decisions, log] = [this.#decisions, this.#throttledLog];
     this.#lastHead = undefined;
     const term = new KvTerm({ ...this.#options, log, won, availableMs, validForMs, decisions, putBack });
     decisions.term = term;
-    void this.#rivals?.watch(term);
-    if (tellMs === undefined) void messenger?.followPrevious(term);
-    else term.precondition = messenger?.tellPrevious(term, tellMs);
+    term.precondition = this.#replication?.start(term, tellMs);
     if (isOutdated) term.close();
     return term;
-  }
-
-  async #receive(key: string, report: PeerReport): Promise<PeerReport | undefined> {
-    const decisions = this.#decisions;
-    if (!this.#keys.some((own) => constantTimeEqual(own, key))) return undefined;
-    const action = decisions.dispatch({
-      type: "report",
-      report,
-      isServing: decisions.term?.isConfirmed === true,
-    });
-    if (action?.do === "verify") await this.#rivals!.verify(report, action.epoch);
-    // A new standby waits for the head to move.
-    decisions.term?.wake();
-    return this.#messenger!.ownReport;
   }
 
   /** Returns how long the head has been unchanged, as of a read that was sent at `sentMs`. */
@@ -260,7 +236,10 @@ export class KvElection implements Election {
     }
     this.#damage = undefined;
     const { traits } = this.#options.driver;
-    const advice = this.#hasReached || error.reason !== "failed" ? undefined : traits.unreachableAdvice;
+    // Until the database has responded once, a failure is probably a wrong option.
+    const advice = this.#decisions.state.view || error.reason !== "failed"
+      ? undefined
+      : traits.unreachableAdvice;
     this.#throttledLog.warn("store.call_failed", { error: error.message, advice });
     return describeOutage(traits, error.reason);
   }

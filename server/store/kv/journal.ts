@@ -109,7 +109,7 @@ export class KvJournal implements JournalSink {
   #chunks: Chunk[] = [];
   #lines: Buffer[] = [];
   #isBatchRequested = false;
-  #releasing: { readonly isMarked: boolean } | undefined;
+  #releasing: { readonly isReleased: boolean } | undefined;
   #hasRecovery = false;
   /** Ends the current pause of the loop. */
   #resume: (() => void) | undefined;
@@ -243,8 +243,8 @@ export class KvJournal implements JournalSink {
     if (this.#isIdle) this.#resume?.();
   }
 
-  /** Commits what is pending, and ends the term so that any daemon can take over at once if `isMarked`. */
-  release(options = { isMarked: true }): Promise<TermEnd> {
+  /** Commits what is pending, and ends the term so that any daemon can take over at once if `isReleased`. */
+  release(options = { isReleased: true }): Promise<TermEnd> {
     this.#releasing = options;
     this.wake();
     return this.ended;
@@ -345,7 +345,7 @@ export class KvJournal implements JournalSink {
       const first = this.#snapshot.first ??= this.#head.end;
       if (this.#snapshot.isComplete) head = { ...head, first, snapshotWeight: end - first };
     }
-    return this.#releasing?.isMarked ? { ...head, isReleased: true } : head;
+    return this.#releasing?.isReleased ? { ...head, isReleased: true } : head;
   }
 
   /** Confirms the term with a read. */

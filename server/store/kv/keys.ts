@@ -87,7 +87,7 @@ export interface Guard {
 }
 
 /** The part of a head that shows how far the journal has come. */
-export type Progress = Pick<Head, "term" | "sequence" | "token">;
+export type Progress = Pick<Head, "term" | "sequence" | "token" | "writtenAtMs">;
 
 /** The names of a cluster's keys under one prefix. */
 export class Keys {

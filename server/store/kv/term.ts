@@ -38,8 +38,11 @@ export class KvTerm extends KvJournal implements Term {
   readonly #sleepers = new Set<() => void>();
 
   constructor(options: KvTermOptions) {
-    const { decisions, driver, clock } = options;
-    const kept = { copy: driver.servers && new JournalCopy(), isComplete: false };
+    const { decisions, clock } = options;
+    const kept = {
+      copy: decisions.state.settings.hasReplicas ? new JournalCopy() : undefined,
+      isComplete: false,
+    };
     super({
       ...options,
       observer: {
@@ -74,10 +77,10 @@ export class KvTerm extends KvJournal implements Term {
     if (!this.hasEnded && this.#kept.copy) this.#options.decisions.dispatch({ type: "linked", standbys });
   }
 
-  handOver(): Promise<TermEnd> {
+  yield(): Promise<TermEnd> {
     if (this.hasEnded) return this.ended;
     const action = this.#options.decisions.dispatch({ type: "handing-over" });
-    assert(action?.do === "release", "a handover ends the term");
+    assert(action?.do === "hand-over", "a handover ends the term");
     return this.release(action);
   }
 

@@ -7,14 +7,12 @@ import { Alarm } from "../../runtime/alarm.ts";
 import {
   type Commit,
   type CommitOutcome,
-  type DatabaseServers,
   type Entry,
   type KeyRange,
   type KvDriver,
   KvFault,
   type KvTraits,
   type ListKeys,
-  type OtherServer,
   outcomeOfMismatch,
   overtaken,
   type Reading,
@@ -24,6 +22,8 @@ import { decodeValue, type Head } from "../kv/keys.ts";
 import { Appender } from "./appender.ts";
 import { sqlStateOf } from "./connection.ts";
 import { type Link, Primary, type PrimaryOptions, UNAVAILABLE_FUNCTION } from "./primary.ts";
+import { checkSolePrimary } from "./rivals.ts";
+import type { DatabaseServers, OtherServer } from "./servers.ts";
 import { hostText } from "./socket.ts";
 import * as sql from "./statements.ts";
 import { type Installation, Table } from "./table.ts";
@@ -150,6 +150,10 @@ export class PostgresCalls implements KvDriver, Disposable {
 
   async set(key: string, value: Uint8Array | undefined, identity?: DatabaseIdentity): Promise<boolean> {
     return (await this.#transact(settingOf(key, value, identity))).succeeded;
+  }
+
+  checkSolePrimary(): Promise<void> {
+    return checkSolePrimary(this.servers);
   }
 
   #transact(transaction: Transaction, timeoutMs = this.#options.callMs): Promise<sql.TransactRow> {

@@ -6,9 +6,10 @@
  */
 import { setTimeout as sleep } from "node:timers/promises";
 import { within } from "../../runtime/within.ts";
-import { type FaultReason, KvFault, orFault, type SurveyOptions } from "../kv/driver.ts";
+import { type FaultReason, KvFault, orFault } from "../kv/driver.ts";
 import { Connection, type ConnectionOptions, sqlStateOf } from "./connection.ts";
 import type { Denials } from "./denials.ts";
+import type { SurveyOptions } from "./servers.ts";
 import { addressText, hostText, isLocal, type PostgresHost, serversOf } from "./socket.ts";
 import { PROBE_TIMELINE, type ServerRow } from "./statements.ts";
 
@@ -232,7 +233,9 @@ export class Primary {
       try {
         const own = await orFault(readOwn);
         if (own instanceof KvFault) ownFault = own;
-        else if (await this.#leadsTo(link, own)) return void this.#aliases.add(address);
+        else if (this.address !== ownAddress) {
+          ownFault = link.connection.fault("the primary has changed", "failed");
+        } else if (await this.#leadsTo(link, own)) return void this.#aliases.add(address);
         else this.#aliases.delete(address);
         results.set(address, await visit(link));
       } catch (error) {

@@ -220,7 +220,7 @@ export function startOnEtcd(
     ...options,
     joinCluster: (context) =>
       joinThrough(context, {
-        driver: etcd.driver(etcd.calls(name), etcdKeys(context.config.etcdPrefix)),
+        ...etcd.connection(etcd.calls(name), etcdKeys(context.config.etcdPrefix)),
         peer: peerAddressOf(context.config),
         isEncrypted: false,
         sizes,

@@ -15,6 +15,7 @@ import type {
   Transaction,
 } from "../../../server/store/etcd/transactions.ts";
 import { type Entry, type KvDriver, KvFault, type KvTraits } from "../../../server/store/kv/driver.ts";
+import type { KvElectionOptions } from "../../../server/store/kv/election.ts";
 import type { Keys } from "../../../server/store/kv/keys.ts";
 import { yieldEventLoop } from "../event_loop.ts";
 
@@ -51,6 +52,11 @@ export class FakeEtcd {
 
   driver(calls: EtcdCalls = this.calls(), keys: Keys = KEYS): KvDriver {
     return new EtcdDriver(calls, keys);
+  }
+
+  /** What a daemon joins through. */
+  connection(calls?: EtcdCalls, keys?: Keys): Pick<KvElectionOptions, "driver" | "replication"> {
+    return { driver: this.driver(calls, keys) };
   }
 
   /** Creates a client for one daemon. */

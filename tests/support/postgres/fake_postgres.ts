@@ -3,6 +3,7 @@
  *
  * @module
  */
+import { exchangeReports } from "../../../server/cluster/dial.ts";
 import {
   type EtcdCalls,
   get,
@@ -22,8 +23,10 @@ import {
   outcomeOfMismatch,
   overtaken,
 } from "../../../server/store/kv/driver.ts";
+import type { KvElectionOptions } from "../../../server/store/kv/election.ts";
 import { type DatabaseIdentity, hasIdentityChanged } from "../../../server/store/kv/identity.ts";
 import type { Keys } from "../../../server/store/kv/keys.ts";
+import { replicationOn } from "../../../server/store/postgres/replication.ts";
 import { POSTGRES } from "../../../server/store/postgres/traits.ts";
 import { FakeEtcd, KEYS } from "../etcd/fake_etcd.ts";
 
@@ -82,15 +85,20 @@ export class FakePostgres extends FakeEtcd {
         const then: Operation[] = [value ? put(key, value) : { do: "delete", key }];
         return (await transact({ identity, when: [], then, otherwise: [] })).succeeded;
       },
-      servers: {
-        address: "postgres:5432",
-        otherAddresses: () => Promise.resolve([]),
-        hasReplica: () => Promise.resolve(this.hasReplica),
-        survey: () => Promise.resolve(new Map()),
-        leave() {},
-      },
       close() {},
     };
+  }
+
+  override connection(calls?: EtcdCalls, keys?: Keys): Pick<KvElectionOptions, "driver" | "replication"> {
+    const driver = this.driver(calls, keys);
+    const servers = {
+      address: "postgres:5432",
+      otherAddresses: () => Promise.resolve([]),
+      hasReplica: () => Promise.resolve(this.hasReplica),
+      survey: () => Promise.resolve(new Map()),
+      leave() {},
+    };
+    return { driver, replication: (host) => replicationOn(driver, servers, exchangeReports, host) };
   }
 
   get #identity(): DatabaseIdentity {

@@ -68,7 +68,8 @@ export function withSent(state: State, head: Head, now: Now): State {
  * mark, and so counts in a second failover too. It also stays until the term has a copy of its own.
  */
 export function withSurvivor(state: State, head: Head, copy: JournalCopy | undefined): State {
-  if (!state.settings.hasReplicas || head.loss || (!copy && state.survivor?.copy)) return state;
+  const { settings, lineage, survivor } = state;
+  if (!settings.hasReplicas || head.loss || lineage.split || (!copy && survivor?.copy)) return state;
   return { ...state, survivor: survivorOf(head, state.sentAt, copy) };
 }
 
@@ -86,7 +87,7 @@ export function onRestored(state: State, now: Now): Step {
   }
   const fields = { timeline: won.timeline, putBack: phase.isPutBack };
   if (verdict.proven) {
-    const reason = "it has proved that the last failover lost nothing, and has kept the locks";
+    const reason = "the database has failed over. It has proved that nothing was lost, and kept the locks";
     return serve(reason, log("info", "store.failover", fields), action);
   }
   const finding = `The failover ends all locks, because ${verdict.obstacle}.`;
@@ -103,7 +104,7 @@ function verdictOf(state: State, timeline: number, answersDueMs: number, now: No
       obstacle: `the last active server, ${late.name}, has not reached the new primary`,
     };
   }
-  const verdict = prove(state.survivor, state.peers, timeline);
+  const verdict = prove(state.survivor, state.peers, timeline, now);
   if (verdict !== "unanswered") return verdict;
   return now.ms < answersDueMs ? undefined : { proven: false, obstacle: "a standby has not responded" };
 }
@@ -123,12 +124,14 @@ export function onLinked(state: State, linked: readonly string[]): Step {
 export function onHandingOver(state: State, now: Now): Step {
   assert(state.phase.name === "serving", "only a term that serves hands over");
   const hasStandby = (stampOf(state, now.wallMs).guard?.standbys.length ?? 0) > 0;
-  if (!hasStandby || state.yieldedTerm !== undefined) return act(state, { do: "release", isMarked: true });
-  return act({ ...state, yieldedTerm: state.won!.term }, { do: "release", isMarked: false });
+  if (!hasStandby || state.yieldedTerm !== undefined) {
+    return act(state, { do: "hand-over", isReleased: true });
+  }
+  return act({ ...state, yieldedTerm: state.won!.term }, { do: "hand-over", isReleased: false });
 }
 
 /**
- * PostgreSQL shows a commit whose wait for the replica was interrupted, and a lossless failover may drop it.
+ * Returns the latest write that reading `head` shows to be durable. PostgreSQL also shows unreplicated ones.
  */
 export function acknowledgedBy({ settings }: State, head: Head): Progress | undefined {
   return settings.hasReplicas ? head.acknowledged : head;

@@ -78,8 +78,11 @@ export type Action =
   }
   /** With a verdict, clear the mark, and start a recovery in the same commit unless there is a proof. */
   | { readonly do: "serve"; readonly verdict?: Verdict }
-  /** Commit what is pending, and end the term. `isMarked` lets any daemon take over at once. */
-  | { readonly do: "release"; readonly isMarked: boolean }
+  /**
+   * Commit what is pending, and end the term. Without `isReleased`, the term is only _yielded_ to the listed
+   * standbys.
+   */
+  | { readonly do: "hand-over"; readonly isReleased: boolean }
   /** Look for the timeline that an unknown daemon has reported. */
   | { readonly do: "verify"; readonly epoch: Epoch }
   | { readonly do: "write-head" | "end-term" }

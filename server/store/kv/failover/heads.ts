@@ -69,7 +69,7 @@ function firstToken(
   { head, identity, tokenFloor, loss, isFirstContact }: TakeoverBasis,
   wallMs: number,
 ): number {
-  // Counting from the head's time makes each later recovery that starts with this same head start higher.
+  // Lost writes may have issued tokens at the highest rate ever since the last known head was written.
   const above = (token: number, writtenAtMs = wallMs) =>
     floorAfterLoss(token, Math.min(writtenAtMs, wallMs), wallMs);
   const floors = [head?.token ?? 0, tokenFloor, tokenFloorAt(wallMs)];
@@ -95,5 +95,7 @@ export function stampOf(
   const ms = settings.hasLosslessFailover ? 0 : Math.floor(settings.graceMs / 2);
   const isGuarded = ms > 0 && wallMs - (replicaSeenAtMs ?? -Infinity) < REPLICA_MEMORY_MS;
   const guard = isGuarded ? { ms, standbys } : undefined;
-  return { daemon: settings.daemon, guard, replicaSeenAtMs, acknowledged: lineage.acknowledged };
+  const last = lineage.acknowledged;
+  const acknowledged = last && { term: last.term, sequence: last.sequence, token: last.token };
+  return { daemon: settings.daemon, guard, replicaSeenAtMs, acknowledged };
 }

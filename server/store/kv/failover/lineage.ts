@@ -10,7 +10,7 @@ import type { Head, Progress } from "../keys.ts";
 /** Acknowledged writes may be missing. `progress` is the last of them that is known, or else the head. */
 export interface SuspectedLoss {
   readonly cause: RecoveryCause;
-  readonly progress: Progress & Pick<Head, "writtenAtMs">;
+  readonly progress: Progress;
   /** Set if a daemon has served on a former primary after the current one had a head. */
   readonly isSplit?: true;
 }
@@ -89,9 +89,8 @@ export function isNews({ clusterId, epoch }: Lineage, other: Epoch): boolean {
 }
 
 export function withAcknowledged(lineage: Lineage, progress: Progress | undefined): Lineage {
-  if (!progress || progress.sequence <= (lineage.acknowledged?.sequence ?? 0)) return lineage;
-  const { term, sequence, token } = progress;
-  return { ...lineage, acknowledged: { term, sequence, token } };
+  const isLater = progress && progress.sequence > (lineage.acknowledged?.sequence ?? 0);
+  return isLater ? { ...lineage, acknowledged: progress } : lineage;
 }
 
 /** Returns why the current database may lack acknowledged writes, given its head. */
@@ -128,7 +127,7 @@ function isRolledBack(head: Head | undefined, earlier: Progress): boolean {
 
 /** The last head that a daemon has written on a former primary. */
 export interface FormerHead {
-  readonly head: SuspectedLoss["progress"] & Pick<Head, "timeline">;
+  readonly head: Progress & Pick<Head, "timeline">;
   /** When its daemon was last known to be serving there, on this daemon's monotonic clock. */
   readonly servedMs: number | undefined;
 }

@@ -49,7 +49,7 @@ function transition(state: State, event: Event, now: Now): Step {
     case "response":
       return onResponse(state, event.response, event.term, now);
     case "told":
-      // That daemon may belong to the original of a copied database.
+      // That daemon may belong to the original of a cloned database.
       return act({ ...state, peers: { ...state.peers, previous: undefined, response: undefined } });
     case "epoch-found":
       return onEpoch(state, event.epoch, now);

@@ -8,7 +8,7 @@ import { act, log, type Step } from "./events.ts";
 import { type Epoch, type FormerHead, isNews, isSplit, withEpoch } from "./lineage.ts";
 import { type PeerReport, type PeerResponse, withReport } from "./peers.ts";
 import { FRESH_MS } from "./precedence.ts";
-import type { Now } from "./proof.ts";
+import { distrust, type Now } from "./proof.ts";
 import { hasTerm, type State, triedSequenceOf } from "./state.ts";
 
 /** Returns what this daemon tells the others. The list of standbys has no limit, so it is left out. */
@@ -32,7 +32,9 @@ export function reportOf(
   };
 }
 
-/** A staging server on a copy of the database has this daemon's peer key too, so only a standby is obeyed. */
+/**
+ * A staging server on a clone of the database has this daemon's peer key too, so only a standby is obeyed.
+ */
 export function onReport(before: State, report: PeerReport, isServing: boolean, now: Now): Step {
   const state = { ...before, peers: withReport(before.peers, report, now.ms) };
   if (state.peers.everLinked.includes(report.daemon)) return onTrusted(state, report, isServing, now);
@@ -79,6 +81,6 @@ function onFormerHead(state: State, last: FormerHead, won: Head | undefined): St
     ...state.lineage,
     split: { cause: "failover", progress: last.head, isSplit: true },
   } as const;
-  const survivor = state.survivor && { ...state.survivor, guard: undefined, sighting: undefined };
+  const survivor = distrust(state.survivor);
   return act({ ...state, lineage, survivor }, log("error", "store.split", { finding }), { do: "end-term" });
 }

@@ -5,17 +5,14 @@
  *
  * @module
  */
-import type { Head } from "../keys.ts";
+import type { Head, Progress } from "../keys.ts";
 import type { Epoch } from "./lineage.ts";
 
 /** Far more than a cluster has daemons. */
 const REPORTS_MAX = 64;
 
 /** The part of a confirmed head that shows whether a database has moved on without it. */
-export type ConfirmedHead = Pick<
-  Head,
-  "clusterId" | "timeline" | "daemon" | "term" | "firstSequence" | "sequence" | "token" | "writtenAtMs"
->;
+export type ConfirmedHead = Progress & Pick<Head, "clusterId" | "timeline" | "daemon" | "firstSequence">;
 
 /** One daemon's view of the database. */
 export interface PeerReport {
@@ -54,7 +51,7 @@ export interface Peers {
   readonly response?: Received<PeerResponse> | undefined;
   /** The last report of each daemon, oldest first. */
   readonly reports: readonly Received<PeerReport>[];
-  /** The standbys that are linked to this daemon, and those that ever were. None of them runs on a copy. */
+  /** The standbys that are linked to this daemon, and those that ever were. None of them runs on a clone. */
   readonly linked: readonly string[];
   readonly everLinked: readonly string[];
 }

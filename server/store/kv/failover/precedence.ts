@@ -26,7 +26,7 @@ export const FRESH_MS = 1_500;
 export interface Precedence {
   readonly mustWait: boolean;
   readonly reason: string;
-  /** The name of a daemon that is still writing to another database, of which this one is a copy. */
+  /** The name of a daemon that is still writing to another database, of which this one is a clone. */
   readonly original?: string;
 }
 

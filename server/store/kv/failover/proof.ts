@@ -1,7 +1,7 @@
 /**
  * Decides whether a failover keeps the locks.
  *
- * A daemon releases output only once a head of its own is acknowledged, and a former primary acknowledges
+ * A daemon responds to clients only once a head of its own is acknowledged, and a former primary acknowledges
  * nothing after the promotion. So the survivor's journal is complete, unless another daemon has replaced one
  * of its heads in the commits that the replica lacks. The heads in question are the last acknowledged one,
  * and all that the survivor has sent since.
@@ -18,10 +18,12 @@
  * 4. Every listed standby reports that it has not taken over, and no longer can ({@link prove}). A takeover
  *    counts from when it is sent, unless the database has certainly refused it.
  *
- * `repair`, and a takeover after a loss, do not wait for the guard. Their recovery pauses grants for longer.
+ * `repair`, and a takeover after a loss, do not wait for the guard. Their recovery pauses grants for longer,
+ * so a proof must also be complete before such a pause can have ended.
  *
  * @module
  */
+import { UNKNOWN_GRACE_MS } from "../../recovery.ts";
 import { type DatabaseIdentity, hasIdentityChanged, isEarlierTimeline, isOtherCluster } from "../identity.ts";
 import type { JournalCopy } from "../journal_copy.ts";
 import type { Guard, Head } from "../keys.ts";
@@ -53,8 +55,8 @@ export interface Survivor {
   readonly sighting?: { readonly identity: DatabaseIdentity; readonly claim: Claim } | undefined;
 }
 
-/** The standbys that must answer, or why no answer can complete a proof. */
-export type Claim = { readonly standbys: readonly string[] } | { readonly obstacle: string };
+/** The guard whose standbys must answer, or why no answer can complete a proof. */
+export type Claim = Guard | { readonly obstacle: string };
 
 export type Verdict = { readonly proven: true } | { readonly proven: false; readonly obstacle: string };
 
@@ -83,6 +85,11 @@ export function afterSend(survivor: Survivor, head: Head): Survivor {
   return { ...survivor, guard: { ms: Math.min(earlier.ms, later.ms), standbys } };
 }
 
+/** Rules out a proof, because another daemon may have served where the conditions cannot show it. */
+export function distrust(survivor: Survivor | undefined): Survivor | undefined {
+  return survivor && { ...survivor, guard: undefined, sighting: undefined };
+}
+
 /** Returns undefined once the copy is outdated. Otherwise notes the first sight of a later timeline. */
 export function afterRead(
   survivor: Survivor,
@@ -98,18 +105,22 @@ export function afterRead(
   return { ...survivor, sighting: isPromoted ? { identity, claim: judge(survivor, now) } : undefined };
 }
 
-/** Whether another daemon has begun a term that `confirmed` does not descend from. */
+/** Whether `head` is another daemon's, and is not from before the term of `confirmed` began. */
 export function isOvertaken(confirmed: ConfirmedHead, head: Head | undefined): boolean {
   if (!head || head.daemon === confirmed.daemon) return false;
   return head.sequence >= confirmed.firstSequence || isEarlierTimeline(confirmed, head);
 }
 
-function judge({ guard, sentAt }: Survivor, now: Now): Claim {
+/** The monotonic clock stops while a virtual machine is suspended. */
+function elapsedMs({ sentAt }: Survivor, now: Now): number {
+  return Math.max(now.ms - sentAt.ms, now.wallMs - sentAt.wallMs);
+}
+
+function judge(survivor: Survivor, now: Now): Claim {
+  const { guard } = survivor;
   if (!guard) return { obstacle: "no replica had been seen, or another server was free to take over" };
-  // The monotonic clock stops while a virtual machine is suspended.
-  const elapsedMs = Math.max(now.ms - sentAt.ms, now.wallMs - sentAt.wallMs);
-  if (elapsedMs < DRIFT_FACTOR * guard.ms) return { standbys: guard.standbys };
-  const seconds = Math.ceil(elapsedMs / 1_000);
+  if (elapsedMs(survivor, now) < DRIFT_FACTOR * guard.ms) return guard;
+  const seconds = Math.ceil(elapsedMs(survivor, now) / 1_000);
   const graceSeconds = Math.ceil(2 * (seconds + PROOF_OVERHEAD_MS / 1_000) / DRIFT_FACTOR);
   return { obstacle: `it took ${seconds} s, which requires a --default-grace of ${graceSeconds} s` };
 }
@@ -125,9 +136,15 @@ export function prove(
   survivor: Survivor | undefined,
   peers: Peers,
   timeline: number,
+  now: Now,
 ): Verdict | "unanswered" {
   const claim = claimOf(survivor);
   if ("obstacle" in claim) return { proven: false, obstacle: claim.obstacle };
+  // Another daemon may have begun a recovery since the sighting, on a replica that got the same timeline.
+  const pauseMs = Math.max(UNKNOWN_GRACE_MS, 2 * claim.ms);
+  if (elapsedMs(survivor!, now) >= DRIFT_FACTOR * pauseMs) {
+    return { proven: false, obstacle: "the takeover has taken too long" };
+  }
   // A standby could still take over on the former primary, until it has left or knows of the new timeline.
   const answers = claim.standbys.flatMap((standby) => reportFrom(peers, standby)?.report ?? [])
     .filter(({ hasLeft, epoch }) => hasLeft || (epoch?.timeline ?? 0) >= timeline);

@@ -12,7 +12,7 @@ import { firstHead, stampOf } from "./heads.ts";
 import { accept, findLoss, wasReplaced, withAcknowledged } from "./lineage.ts";
 import { withPrevious } from "./peers.ts";
 import { FRESH_MS, mustAwaitPutBack, mustAwaitSuccessor, precedenceAfter } from "./precedence.ts";
-import { afterRead, guardWaitMs, type Now } from "./proof.ts";
+import { afterRead, distrust, guardWaitMs, type Now } from "./proof.ts";
 import { hasTerm, type State, triedSequenceOf, viewOf } from "./state.ts";
 
 /** Ends the term, if any. The next read must show whatever the previous daemon has reported as confirmed. */
@@ -45,7 +45,11 @@ export function onRead(before: State, read: Read, now: Now): Step {
 }
 
 function withRead(state: State, { identity, head, tokenFloor, hasAddress }: Read, now: Now): State {
-  const { settings, peers, survivor } = state;
+  const { settings, peers, lineage } = state;
+  // This timeline is known to have had a head, and has none here. So two replicas were promoted in turn, and
+  // the standbys' answers may be about the other one.
+  const isTwin = head && hasIdentityChanged(head, identity) && lineage.epoch?.timeline === identity.timeline;
+  const survivor = isTwin ? distrust(state.survivor) : state.survivor;
   const last = state.view && !hasIdentityChanged(state.view.identity, identity) ? state.view : undefined;
   const isSameHead = last && last.head?.term === head?.term && last.head?.sequence === head?.sequence;
   const isLive = last !== undefined && (last.isLive || !isSameHead);
@@ -81,7 +85,7 @@ function follow(before: State, now: Now): Step {
   if (!hasReplicas || isLive || !head || head.isReleased || head.daemon === daemon) {
     return act(state, { do: "follow" });
   }
-  // Until the head has moved, the database may be a copy, whose active daemon serves the original.
+  // Until the head has moved, the database may be a clone, whose active daemon serves the original.
   const isServing = typeof response?.report === "object" && response.report.isServing;
   return act(state, {
     do: "follow",

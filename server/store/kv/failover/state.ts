@@ -2,12 +2,16 @@
  * The states of one daemon's election in a database. This folder is a pure state machine: `machine.ts` maps a
  * state and an event to the next state, its reason and some actions, and `../election.ts` does the I/O.
  *
- * Every write of the journal replaces its _head_, and is conditional on the previous head, so a takeover
- * fences the previous daemon. A promoted replica of PostgreSQL has a new _timeline_, and may lack the last
- * heads. A takeover there _marks_ its head as a loss. The last active daemon, the _survivor_, goes first
- * (`precedence.ts`), and puts its copy of the journal back. **The locks are kept if it can also prove that no
+ * A _term_ is the time in which one daemon is active. Each of its writes replaces the journal's _head_,
+ * raises the head's `sequence`, and is conditional on the previous head, so a takeover fences the previous
+ * daemon. A daemon that stops in good order may write a _released_ head, which any daemon replaces at once.
+ *
+ * A promoted replica of PostgreSQL has a new _timeline_, and may lack the last heads. A takeover there
+ * _marks_ its head as a loss. The last active daemon, the _survivor_, goes first (`precedence.ts`), and puts
+ * back the _copy_ of the journal that it has in memory. **The locks are kept if it can also prove that no
  * other daemon has served since its last head** (`proof.ts`). Otherwise a recovery ends them, and pauses
- * grants.
+ * grants. If the operator has declared failovers lossless, a new timeline alone is no loss (`lineage.ts`),
+ * and needs no survivor.
  *
  * ```text
  *                       a read, or the end of a term
@@ -70,7 +74,7 @@ export interface View {
   /** Undefined in a new installation. */
   readonly head: Head | undefined;
   readonly tokenFloor: number;
-  /** Whether a daemon has been seen writing. Until then, the database may be a copy of the one in use. */
+  /** Whether a daemon has been seen writing. Until then, the database may be a clone of the one in use. */
   readonly isLive: boolean;
   /** When this head first arrived. */
   readonly headSinceMs: number;

@@ -6,7 +6,6 @@ import { type AddressInfo, createServer } from "node:net";
 import { dirname } from "node:path";
 import postgres from "postgres";
 import { type KvDriver, orFault } from "../../../../server/store/kv/driver.ts";
-import { checkSolePrimary } from "../../../../server/store/kv/rivals.ts";
 import { postgresWarnings } from "../../../../server/observe/postgres_health.ts";
 import { eventually } from "../../../support/eventually.ts";
 import { Relay } from "../../../support/faults/relay.ts";
@@ -139,9 +138,9 @@ Deno.test(
     await using pair = await PostgresPair.create({ isSynchronous: false });
     await using pooler = await startPgBouncer(pair.primary);
     using pooled = openCalls(urlOf([pooler, ...pair.servers]));
-    await checkSolePrimary(pooled);
+    await pooled.checkSolePrimary();
     await pair.promote();
-    await rejects(checkSolePrimary(pooled), { reason: "two-primaries", message: /accepts writes too/ });
+    await rejects(pooled.checkSolePrimary(), { reason: "two-primaries", message: /accepts writes too/ });
   },
 );
 

@@ -143,11 +143,13 @@ Deno.test(
 );
 
 Deno.test("a stopping server gives up on a database that stays down", { ignore }, async () => {
-  await using service = await startService("--drain-timeout=2s");
+  await using service = await startService("--drain-timeout=4s");
   const { pair, active } = service;
   await pair.primary.stop();
   active.kill("SIGTERM");
   equal((await active.status).code, 0);
+  await untilLogged([active], /"server.staying"/);
+  await untilLogged([active], /--drain-timeout has passed without a handover/);
 });
 
 Deno.test(

@@ -1,6 +1,5 @@
 // A connection to a pooler outlives the server behind it [P-176].
 import { deepEqual, equal } from "node:assert/strict";
-import { checkSolePrimary } from "../../../../server/store/kv/rivals.ts";
 import { RestPeer } from "../../../support/daemon/rest_peer.ts";
 import { pause } from "../../../support/eventually.ts";
 import {
@@ -24,9 +23,9 @@ Deno.test("two poolers still count as one server after it has restarted", { igno
   await using first = await startPgBouncer(server);
   await using second = await startPgBouncer(server);
   using calls = openCalls(urlOf([first, second]));
-  await checkSolePrimary(calls);
+  await calls.checkSolePrimary();
   await first.whilePaused(() => second.whilePaused(() => server.stop().then(() => server.start())));
-  await checkSolePrimary(calls);
+  await calls.checkSolePrimary();
 });
 
 Deno.test("a restart behind a paused pooler does not prevent a later failover", { ignore }, async () => {

@@ -51,7 +51,7 @@ Deno.test(
     deepEqual([await tryToTake(standby, "session"), await tryToTake(standby, "lease")], [423, 423]);
     deepEqual(recoveriesOf(...daemons), []);
     const { output } = await runCommand(standby.url, ["status"]);
-    match(output, /has taken over because it has proved that the last failover lost nothing/);
+    match(output, /has taken over because the database has failed over. It has proved that nothing was lost/);
     const states = service.active.log.filter(({ event }) => event === "cluster.state").map(({ state }) =>
       state
     );

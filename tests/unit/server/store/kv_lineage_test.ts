@@ -137,7 +137,7 @@ Deno.test("doctor reads the journal again if a snapshot has overtaken it", async
     await (snapshot ??= repairKv(postgres.driver(), SYSTEM_CLOCK, { cause: "rollback" }));
     return await calls.list(query);
   };
-  equal(await isKvDamaged(postgres.driver({ ...calls, list }), SYSTEM_CLOCK), false);
+  equal(await isKvDamaged(postgres.driver({ ...calls, list })), false);
 });
 
 Deno.test("a takeover fails if the database has failed over since its read", async () => {

@@ -9,6 +9,7 @@ import { afterRead, afterSend, claimOf, survivorOf } from "../../../../server/st
 import { initialState } from "../../../../server/store/kv/failover/state.ts";
 import { JournalCopy } from "../../../../server/store/kv/journal_copy.ts";
 import type { Head } from "../../../../server/store/kv/keys.ts";
+import { TOKENS_PER_SECOND } from "../../../../server/store/token_floor.ts";
 
 const GUARD = { ms: 15_000, standbys: ["listed"] };
 const DAY_MS = 86_400_000;
@@ -63,11 +64,12 @@ function claimAfter({ acknowledged, unknown, found, monotonicMs: ms = 2_000, wal
 }
 
 Deno.test("[P-176] a proof needs the answer of every standby that any head in doubt has listed", () => {
-  deepEqual(claimAfter({ monotonicMs: 14_600 }), { standbys: ["listed"] });
+  deepEqual(claimAfter({ monotonicMs: 14_600 }), GUARD);
   deepEqual(claimAfter({ unknown: { guard: { ...GUARD, standbys: ["new"] } } }), {
+    ms: GUARD.ms,
     standbys: ["listed", "new"],
   });
-  deepEqual(claimAfter({ found: { daemon: "predecessor", sequence: 2 } }), { standbys: ["listed"] });
+  deepEqual(claimAfter({ found: { daemon: "predecessor", sequence: 2 } }), GUARD);
 });
 
 Deno.test("[P-176] there is no proof if another daemon could have taken over", () => {
@@ -132,4 +134,23 @@ Deno.test("heads are guarded for a day after a replica was last seen", () => {
     15_000,
     undefined,
   ]);
+});
+
+Deno.test("[I-2] the tokens after a loss grow with the time since the last head that a daemon has reported", () => {
+  const tokenAt = (ms: number) => {
+    const machine = new Machine("listed");
+    const lost = headOf({ sequence: 9, token: 10 ** 15, writtenAtMs: 0 });
+    machine.read(headOf());
+    const own = { daemon: "active", name: "active", epoch: undefined, address: undefined, isServing: false };
+    machine.on({
+      type: "response",
+      term: "t",
+      response: { ...own, confirmed: lost, triedSequence: 0, hasLeft: true },
+    });
+    for (const readMs of [ms - 10_000, ms]) machine.read(headOf(), readMs, at(2));
+    const action = machine.on({ type: "surveyed", hasRival: false, term: "next" }, ms);
+    ok(action?.do === "take-over");
+    return action.head.token;
+  };
+  ok(tokenAt(200_000) >= tokenAt(100_000) + 100 * TOKENS_PER_SECOND);
 });

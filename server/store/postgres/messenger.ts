@@ -1,15 +1,15 @@
 /**
- * Carries the reports between daemons on PostgreSQL. See `failover/peers.ts`.
+ * Carries the reports between daemons on PostgreSQL. See `../kv/failover/peers.ts`.
  *
  * @module
  */
 import type { Clock } from "../../runtime/clock.ts";
 import type { ActiveDaemon } from "../election.ts";
-import type { Decisions } from "./decisions.ts";
-import type { DatabaseServers } from "./driver.ts";
-import { reportOf } from "./failover/news.ts";
-import type { PeerReport, PeerResponse } from "./failover/peers.ts";
-import type { KvTerm } from "./term.ts";
+import type { Decisions } from "../kv/decisions.ts";
+import { reportOf } from "../kv/failover/news.ts";
+import type { PeerReport, PeerResponse } from "../kv/failover/peers.ts";
+import type { KvTerm } from "../kv/term.ts";
+import type { DatabaseServers } from "./servers.ts";
 
 /** Polls are more frequent, but each exchange costs a connection. */
 const STANDBY_INTERVAL_MS = 200;

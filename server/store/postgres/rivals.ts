@@ -6,21 +6,15 @@
  */
 import type { Log } from "../../runtime/log.ts";
 import { FORMAT } from "../journal/format.ts";
-import type { Decisions } from "./decisions.ts";
-import {
-  type DatabaseServers,
-  type KvDriver,
-  KvFault,
-  orFault,
-  type OtherServer,
-  type SurveyOptions,
-} from "./driver.ts";
-import { type Epoch, epochOf, isLaterEpoch, isNews } from "./failover/lineage.ts";
-import type { PeerReport } from "./failover/peers.ts";
-import { type DatabaseIdentity, hasIdentityChanged } from "./identity.ts";
-import { HEARTBEAT_MS } from "./journal.ts";
-import { decodeValue, encodeValue, type Head, type Keys } from "./keys.ts";
-import type { KvTerm } from "./term.ts";
+import type { Decisions } from "../kv/decisions.ts";
+import { KvFault, orFault } from "../kv/driver.ts";
+import { type Epoch, epochOf, isLaterEpoch, isNews } from "../kv/failover/lineage.ts";
+import type { PeerReport } from "../kv/failover/peers.ts";
+import { type DatabaseIdentity, hasIdentityChanged } from "../kv/identity.ts";
+import { HEARTBEAT_MS } from "../kv/journal.ts";
+import { decodeValue, encodeValue, type Head, type Keys } from "../kv/keys.ts";
+import type { KvTerm } from "../kv/term.ts";
+import type { DatabaseServers, OtherServer, SurveyOptions } from "./servers.ts";
 
 /** How often the active daemon looks for replicas and for other primaries. */
 const WATCH_MS = 3_000;
@@ -156,8 +150,8 @@ async function nextHeadOn(server: OtherServer, head: Head): Promise<Head | undef
 }
 
 /** Rejects with a KvFault if another server of the database accepts writes. */
-export async function checkSolePrimary({ servers }: KvDriver): Promise<void> {
-  const results = await servers?.survey({}, () => Promise.resolve(true)) ?? [];
+export async function checkSolePrimary(servers: DatabaseServers): Promise<void> {
+  const results = await servers.survey({}, () => Promise.resolve(true));
   const [rival] = [...results].find(([, result]) => result === true) ?? [];
   if (rival !== undefined) throw twoPrimaries(rival);
 }
