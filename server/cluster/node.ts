@@ -332,10 +332,7 @@ export class ClusterNode {
     }
   }
 
-  /**
-   * The database may have stopped together with this daemon. Its clients then stay connected until it is
-   * back.
-   */
+  /** Does nothing during an outage, in which the clients are better off staying connected. */
   async #tryToYield(role: Role & { name: "active" }, endsMs: number): Promise<void> {
     const { service, term } = role;
     const leftMs = () => endsMs - this.#context.clock.now();

@@ -16,15 +16,6 @@ export const SCENARIOS = {
   "a standby's lost response": { ...PAIR, changes: 2 },
   "no replica seen": { ...PAIR, listed: [], hasSeenReplica: false },
   "two promotions": { ...PAIR, writes: 5, promotions: 2 },
-  "two promotions and a new daemon": {
-    ...PAIR,
-    listed: [],
-    ticks: [2],
-    writes: 5,
-    promotions: 2,
-    changes: 1,
-    startsPromoted: true,
-  },
   "twin replicas": { ...PAIR, writes: 5, promotions: 2, isTwin: true, startsPromoted: true, changes: 1 },
   "twin replicas and a new daemon": {
     ...PAIR,
@@ -35,3 +26,14 @@ export const SCENARIOS = {
     startsPromoted: true,
   },
 } satisfies Record<string, Scenario>;
+
+/** Too large for the default tier. */
+export const LARGE_SCENARIO: Scenario = {
+  ...PAIR,
+  listed: [],
+  ticks: [2],
+  writes: 5,
+  promotions: 2,
+  changes: 1,
+  startsPromoted: true,
+};

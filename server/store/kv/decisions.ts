@@ -27,9 +27,7 @@ export class Decisions {
     return this.#state;
   }
 
-  /**
-   * Executes the actions that any event can cause, and returns the one that is left for the caller, if any.
-   */
+  /** Executes the actions that any event can cause. Returns any that is left for the caller. */
   dispatch(event: Event): Action | undefined {
     const before = this.#state;
     const { state, actions } = step(before, event, { ms: this.#clock.now(), wallMs: this.#clock.wallMs() });

@@ -57,9 +57,7 @@ export interface Entry {
   readonly value: Uint8Array;
 }
 
-/**
- * Atomically replaces the head, writes `entry` and deletes `drop`, if the database and head are as expected.
- */
+/** If the database and head are as expected, atomically writes `head` and `entry`, and deletes `drop`. */
 export interface Commit {
   readonly identity: DatabaseIdentity;
   /** Undefined if there must be no head. */

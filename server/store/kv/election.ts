@@ -129,9 +129,7 @@ export class KvElection implements Election {
     this.resources.dispose();
   }
 
-  /**
-   * Reads the database, and executes the actions that follow. "outrun" means that another write came first.
-   */
+  /** Reads the database, and executes the actions. "outrun" means that another write came first. */
   async #pollOnce(candidate: Candidate): Promise<Term | "outrun" | undefined> {
     const [{ clock }, decisions, { term }] = [this.#options, this.#decisions, candidate.daemon];
     decisions.dispatch({ type: "polling" });

@@ -91,9 +91,7 @@ export class Messenger implements Disposable {
     }
   }
 
-  /**
-   * Tells the previous daemon of the new timeline. Resolves after the first attempt, and retries for `ms`.
-   */
+  /** Tells the previous daemon of the new timeline. Resolves after one attempt, and retries for `ms`. */
   async tellPrevious(term: KvTerm, ms: number): Promise<void> {
     const { clock, decisions } = this.#options;
     const endMs = clock.now() + ms;

@@ -73,9 +73,7 @@ export class Rivals {
     } while (await term.sleep(WATCH_MS));
   }
 
-  /**
-   * Believes an unknown daemon only if it uses another server of this one's URL. Otherwise looks for `epoch`.
-   */
+  /** Believes an unknown daemon only if it uses another server of our URL. Otherwise looks for `epoch`. */
   async verify({ name, address }: PeerReport, epoch: Epoch): Promise<void> {
     const { decisions, servers, log } = this.#options;
     if (address !== undefined && (await servers.otherAddresses()).includes(address)) {
@@ -101,10 +99,7 @@ export class Rivals {
     return this.#known.keys().next().value;
   }
 
-  /**
-   * Learns from a writable server, and fences it if it is a former primary. Resolves to whether it is a
-   * rival.
-   */
+  /** Resolves to whether a writable server is a rival. If it is a former primary, fences it instead. */
   async #visit(other: OtherServer): Promise<boolean> {
     const reading = await orFault(() => other.read());
     if (reading instanceof KvFault) return true;
@@ -134,10 +129,7 @@ export class Rivals {
   }
 }
 
-/**
- * Resolves to the head that follows `head` if its daemon is still writing, which shows a split without
- * clocks.
- */
+/** Resolves to the next head if a daemon is still writing, which shows a split without clocks. */
 async function nextHeadOn(server: OtherServer, head: Head): Promise<Head | undefined> {
   for (let waitedMs = 0; waitedMs < 2 * HEARTBEAT_MS; waitedMs += HEAD_POLL_MS) {
     await new Promise((resolve) => setTimeout(resolve, HEAD_POLL_MS));

@@ -40,12 +40,8 @@ export function startTerm(before: State, won: Head, replaced: Head | undefined, 
     peers: { ...peers, linked: [] },
     won,
   };
-  return act(state, {
-    do: "start-term",
-    putBack,
-    tellMs,
-    isOutdated: !lineage || lineage.split !== undefined,
-  });
+  const isOutdated = !lineage || lineage.split !== undefined;
+  return act(state, { do: "start-term", putBack, tellMs, isOutdated });
 }
 
 export function onSending(state: State, head: Head, now: Now): Step {
@@ -98,12 +94,7 @@ export function onRestored(state: State, now: Now): Step {
 /** Returns undefined while the standbys still have time to answer. */
 function verdictOf(state: State, timeline: number, answersDueMs: number, now: Now): Verdict | undefined {
   const late = state.survivor ? undefined : betterPeer(state, undefined, now.ms);
-  if (late) {
-    return {
-      proven: false,
-      obstacle: `the last active server, ${late.name}, has not reached the new primary`,
-    };
-  }
+  if (late) return { proven: false, obstacle: `the server ${late.name} has not reached the new primary` };
   const verdict = prove(state.survivor, state.peers, timeline, now);
   if (verdict !== "unanswered") return verdict;
   return now.ms < answersDueMs ? undefined : { proven: false, obstacle: "a standby has not responded" };
@@ -124,15 +115,12 @@ export function onLinked(state: State, linked: readonly string[]): Step {
 export function onHandingOver(state: State, now: Now): Step {
   assert(state.phase.name === "serving", "only a term that serves hands over");
   const hasStandby = (stampOf(state, now.wallMs).guard?.standbys.length ?? 0) > 0;
-  if (!hasStandby || state.yieldedTerm !== undefined) {
-    return act(state, { do: "hand-over", isReleased: true });
-  }
-  return act({ ...state, yieldedTerm: state.won!.term }, { do: "hand-over", isReleased: false });
+  const isReleased = !hasStandby || state.yieldedTerm !== undefined;
+  const next = isReleased ? state : { ...state, yieldedTerm: state.won!.term };
+  return act(next, { do: "hand-over", isReleased });
 }
 
-/**
- * Returns the latest write that reading `head` shows to be durable. PostgreSQL also shows unreplicated ones.
- */
+/** Returns the latest write that `head` shows to be durable. PostgreSQL also shows unreplicated heads. */
 export function acknowledgedBy({ settings }: State, head: Head): Progress | undefined {
   return settings.hasReplicas ? head.acknowledged : head;
 }

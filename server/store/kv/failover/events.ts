@@ -78,10 +78,7 @@ export type Action =
   }
   /** With a verdict, clear the mark, and start a recovery in the same commit unless there is a proof. */
   | { readonly do: "serve"; readonly verdict?: Verdict }
-  /**
-   * Commit what is pending, and end the term. Without `isReleased`, the term is only _yielded_ to the listed
-   * standbys.
-   */
+  /** Commit what is pending, and end the term. Unless it is released, it is _yielded_ to the standbys. */
   | { readonly do: "hand-over"; readonly isReleased: boolean }
   /** Look for the timeline that an unknown daemon has reported. */
   | { readonly do: "verify"; readonly epoch: Epoch }

@@ -32,9 +32,7 @@ export function reportOf(
   };
 }
 
-/**
- * A staging server on a clone of the database has this daemon's peer key too, so only a standby is obeyed.
- */
+/** Obeys only a standby, because a staging server on a clone has this daemon's peer key too. */
 export function onReport(before: State, report: PeerReport, isServing: boolean, now: Now): Step {
   const state = { ...before, peers: withReport(before.peers, report, now.ms) };
   if (state.peers.everLinked.includes(report.daemon)) return onTrusted(state, report, isServing, now);

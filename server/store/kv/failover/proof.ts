@@ -46,10 +46,7 @@ export interface Survivor {
   readonly sentAt: Now;
   /** Undefined while its term is reading the journal. Such a survivor needs a database that has its head. */
   readonly copy: JournalCopy | undefined;
-  /**
-   * The shortest time and all standbys in the guards of that head and the later ones. Undefined if one has
-   * none.
-   */
+  /** Combines the guards of that head and all later ones. Undefined if any of them has none. */
   readonly guard: Guard | undefined;
   /** The first sight of a later timeline, and what conditions 2 and 3 said then. */
   readonly sighting?: { readonly identity: DatabaseIdentity; readonly claim: Claim } | undefined;

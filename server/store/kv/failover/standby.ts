@@ -53,17 +53,11 @@ function withRead(state: State, { identity, head, tokenFloor, hasAddress }: Read
   const last = state.view && !hasIdentityChanged(state.view.identity, identity) ? state.view : undefined;
   const isSameHead = last && last.head?.term === head?.term && last.head?.sequence === head?.sequence;
   const isLive = last !== undefined && (last.isLive || !isSameHead);
+  const headSinceMs = isSameHead ? last.headSinceMs : now.ms;
   const isOthers = settings.hasReplicas && head && head.daemon !== settings.daemon;
   return {
     ...withReplicaSeen(state, head?.replicaSeenAtMs),
-    view: {
-      ...last,
-      identity,
-      head,
-      tokenFloor,
-      isLive,
-      headSinceMs: isSameHead ? last.headSinceMs : now.ms,
-    },
+    view: { ...last, identity, head, tokenFloor, isLive, headSinceMs },
     peers: isOthers ? withPrevious(peers, head, hasAddress) : peers,
     survivor: survivor && afterRead(survivor, identity, head, now),
   };

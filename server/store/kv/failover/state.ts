@@ -98,9 +98,7 @@ export interface State {
   readonly won?: Head | undefined;
   /** When its latest head was first sent. */
   readonly sentAt: Now;
-  /**
-   * The standbys that its next heads list, and when the database last had a replica, in Unix milliseconds.
-   */
+  /** The standbys that its next heads list, and the wall time at which a replica was last seen. */
   readonly standbys: readonly string[];
   readonly replicaSeenAtMs?: number | undefined;
   /** See `PeerReport`. */

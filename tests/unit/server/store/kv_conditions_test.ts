@@ -1,13 +1,18 @@
 // Each condition of the proof is needed, and the interleavings in tests/sim/ notice if one is dropped
 // [P-176].
-import { equal, ok } from "node:assert/strict";
+import { deepEqual, equal, ok } from "node:assert/strict";
 import { pathToFileURL } from "node:url";
+import { stampOf } from "../../../../server/store/kv/failover/heads.ts";
+import { step } from "../../../../server/store/kv/failover/machine.ts";
+import { reportOf } from "../../../../server/store/kv/failover/news.ts";
+import { initialState } from "../../../../server/store/kv/failover/state.ts";
 import { temporaryDirectory } from "../../../support/daemon/daemon.ts";
 import { slowTest } from "../../../support/short_run.ts";
 import { explore } from "../../../sim/interleavings.ts";
 import type { Machine } from "../../../sim/modelled_driver.ts";
-import { SCENARIOS } from "../../../sim/scenarios.ts";
+import { LARGE_SCENARIO, SCENARIOS as SMALL_SCENARIOS } from "../../../sim/scenarios.ts";
 
+const SCENARIOS = { ...SMALL_SCENARIOS, "two promotions and a new daemon": LARGE_SCENARIO };
 const SOURCE = new URL("../../../../server/store/kv/failover/", import.meta.url);
 
 /**
@@ -101,3 +106,8 @@ for (const [name, [edit, scenario]] of Object.entries(PLANTED)) {
     ok(violation, `${states} states have no violation`);
   });
 }
+
+slowTest("[P-176] no interleaving of two promotions and a new daemon loses a grant unnoticed", () => {
+  const { violation, provenTimelines } = explore({ initialState, step, reportOf, stampOf }, LARGE_SCENARIO);
+  deepEqual([violation, provenTimelines], [undefined, [2, 3]]);
+});
