@@ -1,17 +1,19 @@
 // The rules of docs/internals/design/postgres.md, with real daemons on a fake PostgreSQL [P-176].
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { connect } from "../../../../client/mod.ts";
+import { exchangeReports } from "../../../../server/cluster/dial.ts";
 import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
-import { repairingDaemon } from "../../../../server/store/election.ts";
+import { type ActiveDaemon, repairingDaemon } from "../../../../server/store/election.ts";
 import { FORMAT } from "../../../../server/store/journal/format.ts";
 import { KvFault } from "../../../../server/store/kv/driver.ts";
-import type { Head } from "../../../../server/store/kv/keys.ts";
+import { decodeValue, type Head } from "../../../../server/store/kv/keys.ts";
 import { accept, findLoss, type Lineage } from "../../../../server/store/kv/failover/lineage.ts";
 import { isKvDamaged, repairKv } from "../../../../server/store/kv/repair.ts";
 import { Terms } from "../../../../server/store/kv/terms.ts";
 import { startOnEtcd } from "../../../support/daemon/daemon.ts";
 import { withLimit } from "../../../support/daemon/limits.ts";
 import { RestPeer } from "../../../support/daemon/rest_peer.ts";
+import { KEYS } from "../../../support/etcd/fake_etcd.ts";
 import { takeOver } from "../../../support/etcd/take_over.ts";
 import { eventually, pause } from "../../../support/eventually.ts";
 import { FakePostgres } from "../../../support/postgres/fake_postgres.ts";
@@ -163,4 +165,20 @@ Deno.test("[I-2] tokens that an operator has raised keep rising when a replica l
     ok(token > lastToken, `${token} follows ${lastToken}`);
     lastToken = token;
   }
+});
+
+Deno.test("[P-176] a daemon reports a takeover whose response was lost", async () => {
+  const postgres = await withJournal();
+  const { sequence } = decodeValue<Head>(postgres.get(KEYS.head)!.value)!;
+  postgres.faultFor = ({ when }) => {
+    if (when.length > 0) postgres.faultFor = () => "fine";
+    return when.length > 0 ? "response-lost" : "fine";
+  };
+  await using daemon = await startOnEtcd({ etcd: postgres });
+  await eventually("it serves", () => daemon.daemon.canServe);
+  const active = decodeValue<ActiveDaemon>(postgres.get(KEYS.active)!.value)!;
+  const own = { daemon: "test", name: "test", epoch: undefined, address: undefined, confirmed: undefined };
+  const report = { ...own, isServing: false, triedSequence: -1, hasLeft: true };
+  const response = await exchangeReports(active, report, new AbortController().signal);
+  equal(typeof response === "object" && response.triedSequence, sequence);
 });

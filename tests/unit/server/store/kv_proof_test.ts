@@ -154,3 +154,21 @@ Deno.test("[I-2] the tokens after a loss grow with the time since the last head 
   };
   ok(tokenAt(200_000) >= tokenAt(100_000) + 100 * TOKENS_PER_SECOND);
 });
+
+Deno.test("[P-176] a survivor is awaited while it responds, for as long as the pause would last", () => {
+  const takeoverMs = (respondsUntilMs: number, guardMs = GUARD.ms) => {
+    const machine = new Machine("listed");
+    const head = headOf({ guard: { ...GUARD, ms: guardMs } });
+    const own = { daemon: "active", name: "active", epoch: undefined, address: undefined, isServing: false };
+    const response = { ...own, confirmed: headOf({ sequence: 9 }), triedSequence: 0, hasLeft: false };
+    for (let ms = 0; ms < DAY_MS; ms += 1_000) {
+      if (machine.read(head, ms, at(2))?.do === "survey") return ms;
+      machine.on({ type: "response", term: "t", response: ms <= respondsUntilMs ? response : "silent" }, ms);
+    }
+    return Infinity;
+  };
+  deepEqual(
+    [takeoverMs(-1), takeoverMs(20_000), takeoverMs(DAY_MS), takeoverMs(DAY_MS, 75_000)],
+    [8_000, 25_000, 60_000, 150_000],
+  );
+});
