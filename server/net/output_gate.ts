@@ -1,9 +1,9 @@
 /**
- * Enforces the safety rule: *every output waits for a commit that began after the output was computed*. All
- * transports pass their output through {@link OutputGate.hold}. The journal takes a {@link OutputGate.mark}
- * before each commit, and releases up to that mark once the commit has succeeded. In etcd a commit is a
- * transaction, which also confirms the term, and in a local directory it is a write. See
- * `docs/internals/design/journal.md#the-output-gate`.
+ * Enforces the safety rule: *every output waits for a commit that began after the output was computed*. The
+ * only exception is an early release [P-200]. All transports pass any other output through
+ * {@link OutputGate.hold}. The journal takes a {@link OutputGate.mark} before each commit, and releases up to
+ * that mark once the commit has succeeded. In etcd a commit is a transaction, which also confirms the term,
+ * and in a local directory it is a write. See `docs/internals/design/journal.md#the-output-gate`.
  *
  * The gate also decides when a commit is needed. In a database, where commits are expensive, background
  * output waits for the next heartbeat, and a change without output waits briefly for another commit.
