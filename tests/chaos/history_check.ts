@@ -25,6 +25,11 @@ export interface Sighting {
   readonly granted: Span;
   /** Whether the lock was converted with this token. */
   isConverted?: true;
+  /**
+   * Each conversion starts a new entry, and NL has none. This is the longest time in one mode, if there were
+   * several.
+   */
+  longestModeMs?: number;
   /** From the call of `release` until it succeeded, or Infinity. */
   released?: Span;
   /** When the holder learned of a loss, if it has not given up by itself. */
@@ -96,8 +101,11 @@ function faultOf(
   return undefined;
 }
 
-function mayBeMissing({ granted, released, lost }: Sighting, gaps: readonly HistoryGap[]): boolean {
-  const isLong = (released?.[0] ?? 0) - granted[1] > LONG_MS;
+function mayBeMissing(
+  { granted, released, lost, longestModeMs }: Sighting,
+  gaps: readonly HistoryGap[],
+): boolean {
+  const isLong = released !== undefined && (longestModeMs ?? released[0] - granted[1]) > LONG_MS;
   return gaps.some((gap) => {
     if (!overlaps(gap, [granted[0], released?.[1] ?? lost?.at ?? Infinity])) return false;
     return !(isLong && /^(Short|Holds and waits of under)/.test(gap.message));

@@ -191,6 +191,8 @@ class CountingChecker extends Checker {
   readonly #deadlines = new WeakMap<ObservedLock, number>();
   /** When each release began, in Unix milliseconds. */
   readonly #releases = new WeakMap<ObservedLock, number>();
+  /** Since when each converted lock has certainly had its mode, or Infinity. */
+  readonly #modesSince = new WeakMap<ObservedLock, number>();
 
   constructor(readonly load: Load, deployment: Deployment, severity: Severity) {
     super(deployment, severity);
@@ -223,10 +225,26 @@ class CountingChecker extends Checker {
       const releasedMs = this.#releases.get(lock);
       if (releasedMs !== undefined) sighting.released ??= [releasedMs, Infinity];
     }
+    if (this.#modesSince.has(lock)) {
+      this.#modesSince.set(lock, hold.modes.length === 1 ? Date.now() : Infinity);
+    }
     super.changed(hold, isUpgrade);
   }
 
+  override converting({ lock }: Hold): void {
+    this.#endMode(lock);
+    this.#modesSince.set(lock, Infinity);
+  }
+
+  #endMode(lock: ObservedLock): void {
+    for (const sighting of this.#sightingsOf(lock)) {
+      const ms = lock.mode === "NL" ? 0 : Date.now() - (this.#modesSince.get(lock) ?? sighting.granted[1]);
+      sighting.longestModeMs = Math.max(sighting.longestModeMs ?? 0, ms);
+    }
+  }
+
   override release(lock: ObservedLock, step: "begun" | "succeeded"): void {
+    if (step === "begun" && this.#modesSince.has(lock)) this.#endMode(lock);
     if (step === "begun") this.#releases.set(lock, Date.now());
     if (step === "begun") this.#deadlines.set(lock, Date.now() + lock.remaining());
     // A disconnected client's release resolves when its session expires, without having reached a server.

@@ -137,6 +137,9 @@ export class Checker {
     return this.clockSteppedAtMs > -Infinity;
   }
 
+  /** Notes that a conversion is about to be sent. */
+  converting(_hold: Hold): void {}
+
   /** Notes that a release begins, or has succeeded. */
   release(_lock: ObservedLock, _step: "begun" | "succeeded"): void {}
 

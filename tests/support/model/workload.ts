@@ -311,6 +311,7 @@ export class Application<P extends Process = Process> {
     const isUpgrade = modes.every((from) =>
       MODES.some((mode) => conflict(to, mode) && !conflict(from, mode))
     );
+    this.checker.converting(hold);
     hold.modes = [...modes, to];
     const error = await this.#attempt(
       task,

@@ -13,3 +13,10 @@ Deno.test("[P-200] a hold may outlast its answered release only if the release f
   match(compare(2_000, "The server crashed.").join(), /ended too late/);
   match(compare(900, "Entries were only partly recorded, because of the load.").join(), /ended too late/);
 });
+
+Deno.test("a converted hold may be deleted to make room only if it was short in each of its modes", () => {
+  const gaps = [{ from: 0, to: 9_000, message: "Short, uncontended holds were deleted to make room." }];
+  const hold = { name: "a", token: 1, granted: [0, 10], released: [5_000, 5_010] } as const;
+  const sightings: Sighting[] = [hold, { ...hold, longestModeMs: 2_000 }, { ...hold, longestModeMs: 300 }];
+  deepEqual(sightings.map((one) => compareHistory([one], { entries: [], gaps }).length), [1, 1, 0]);
+});
