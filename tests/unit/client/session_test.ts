@@ -1009,15 +1009,16 @@ for (const closes of [false, true]) {
   });
 }
 
-Deno.test("Client.close waits up to a second for the server to disconnect", async () => {
+Deno.test("Client.close waits up to 2 s for the server to disconnect", async () => {
   for (const options of [{}, { grace: 10_000 }]) {
     for (const isSilent of [false, true]) {
       const { client, clock, server } = await openClient(options);
       server.closesAfterBye = false;
       const closing = client.close();
+      await clock.advance(1_999);
       equal(await stateOf(closing), "pending");
       ok(clock.isHeld, "the process stays alive with unref");
-      if (isSilent) await clock.advance(1_000);
+      if (isSilent) await clock.advance(1);
       else server.disconnect();
       await closing;
       equal(clock.timers, 0);
