@@ -395,7 +395,7 @@ const STORE_ROWS: readonly Row[] = [
   },
   {
     failure:
-      "The same, while the active server is told to stop, as in a node drain ([tested separately](../tests/e2e/cluster/postgres/maintenance_test.ts))",
+      "The same, while the active server is shutting down, as in a node drain ([tested separately](../tests/e2e/cluster/postgres/maintenance_test.ts))",
     heldLocks: "Kept. That server finishes the failover before it exits.",
     newRequests: "Wait for the new primary.",
     trials: [],

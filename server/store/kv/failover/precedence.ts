@@ -82,8 +82,8 @@ export function mustAwaitSuccessor(
 }
 
 /**
- * Whether a daemon that is told to stop should first see a successor take over. Until then, the next failover
- * would depend on it.
+ * Whether a daemon that is shutting down should first see a successor take over. Until then, the next
+ * failover would depend on it.
  */
 export function mustStay({ survivor }: State): boolean {
   return survivor?.head.guard !== undefined && !survivor.head.isReleased;
