@@ -76,7 +76,7 @@ import { within } from "./runtime/within.ts";
 import type { Authenticator } from "./auth/access.ts";
 import { Administration, type Roster } from "./session/administration.ts";
 import type { EarlyRelease } from "./session/early_release.ts";
-import { Leases } from "./session/leases.ts";
+import { Leases } from "./session/leases/leases.ts";
 import type { Standby } from "./session/session.ts";
 import { type Daemons, Sessions } from "./session/sessions.ts";
 import type { Term } from "./store/election.ts";
@@ -259,11 +259,10 @@ export class Service {
     const leases = this.#leases = new Leases({ sessions, batch, limits, keySecret });
     this.#health = this.#createHealthMonitor();
     for (const observer of [this.#locks, jobs, context.tracing]) if (observer) store.table.observe(observer);
-    const dispatcher = this.#dispatcher = new Dispatcher({
+    this.#dispatcher = new Dispatcher({
       sessions,
       batch,
       limits,
-      leases,
       jobs,
       administration: this.#createAdministration(),
       history: this.#startHistory(),
@@ -278,7 +277,6 @@ export class Service {
     });
     const protocols = createProtocols(context, {
       sessions,
-      dispatcher,
       leases,
       storeId: storeIdOf(keySecret),
       pingDelayMs: replication.heartbeat?.intervalMs,
@@ -354,6 +352,7 @@ export class Service {
   /** STARTING → SERVING. Done at once, this would stop the heartbeats for long enough to lose the term. */
   async #start(restored: readonly RestoredSession[], pause: () => Promise<void>): Promise<void> {
     await forEachInSlices(restored, (session) => this.#sessions.restore(session), pause);
+    await this.#sessions.leaseRegistry.restore(pause);
     this.#batch(() => {
       this.#opened.store.recovery.start((recovery) => this.#reportRecovery(recovery));
       this.#sessions.finishRestore();
@@ -388,9 +387,9 @@ export class Service {
     return this.#sessions.size;
   }
 
-  /** Whether a client is connected or may still resume. A lease needs no daemon until it is used again. */
+  /** See `Sessions.hasClients`. */
   get hasClients(): boolean {
-    return Iterator.from(this.#sessions.all()).some(({ transport }) => transport !== "lease");
+    return this.#sessions.hasClients;
   }
 
   /** See `JournalHost`. */
@@ -520,7 +519,7 @@ export class Service {
     const settled = Promise.all([this.connections.close(), this.#http?.settled()]);
     const finished = within(settled, STOP_TIMEOUT_MS).then(() => {});
     this.#state = { name: "finishing", finished };
-    this.#batch(() => this.#sessions.drain.disconnect("connected"));
+    this.#batch(() => this.#sessions.drain.disconnect());
     // Nothing is confirmed after the handover, which may follow at once.
     this.#recorder?.finish();
     return finished;
@@ -535,7 +534,7 @@ export class Service {
     this.gate.close();
     this.#batch(() => this.connections.destroyAll());
     await this.#http?.stop();
-    this.#batch(() => this.#sessions.drain.disconnect("all"));
+    this.#batch(() => this.#sessions.drain.disconnect());
     this.#endSpans();
     this.#timerLoop.stop();
     this.#resources.dispose();
@@ -739,7 +738,7 @@ function throttledAudit(audit: Audit, throttle: Throttle): (event: string, field
 
 function createProtocols(
   { serverName, limits, tracing }: ServiceContext,
-  parts: Pick<NativeOptions, "sessions" | "dispatcher" | "leases" | "storeId" | "pingDelayMs">,
+  parts: Pick<NativeOptions, "sessions" | "leases" | "storeId" | "pingDelayMs">,
 ): Protocols {
   const { sessions } = parts;
   const { frameBytesMax, locksPerSessionMax, textSilenceMs, heartbeatMs } = limits;

@@ -28,12 +28,11 @@ import { assert, assertNever } from "../runtime/assert.ts";
 import type { Access } from "../auth/access.ts";
 import { faultOf } from "../runtime/refusal.ts";
 import { mayForgetRelease } from "../session/early_release.ts";
-import type { Leases } from "../session/leases.ts";
+import type { Leases } from "../session/leases/leases.ts";
 import type { Forwarding, Session, SessionEffect, SessionListener } from "../session/session.ts";
 import type { ResumeOptions, Sessions } from "../session/sessions.ts";
 import type { WatchEvent } from "../session/watches.ts";
 import { publicExplanation, publicGrants } from "../lock/paths.ts";
-import type { Dispatcher } from "./dispatcher.ts";
 import { NativeLeases } from "./native_leases.ts";
 import {
   type Channel,
@@ -59,7 +58,6 @@ export interface RequestTracing {
 
 export interface NativeOptions {
   readonly sessions: Sessions;
-  readonly dispatcher: Dispatcher;
   readonly leases: Leases;
   readonly server: HelloResponse["server"];
   readonly storeId?: string | undefined;

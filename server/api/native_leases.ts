@@ -5,118 +5,124 @@
  * @module
  */
 import { encodeMessage } from "../../client/protocol/codec.ts";
-import type { ErrorBody } from "../../client/protocol/messages.ts";
-import { assert } from "../runtime/assert.ts";
-import { faultOf } from "../runtime/refusal.ts";
-import type { LeaseResult, Leases } from "../session/leases.ts";
-import type { Caller, Session } from "../session/session.ts";
+import type { Checked, CheckedRequest, ErrorBody } from "../../client/protocol/messages.ts";
+import { assertNever } from "../runtime/assert.ts";
+import { faultOf, refuse } from "../runtime/refusal.ts";
+import type { Grant, KeyHolder, LeaseReport, Leases, Pending } from "../session/leases/leases.ts";
+import type { Session } from "../session/session.ts";
 import type { Sessions } from "../session/sessions.ts";
-import type { Dispatcher, LeaseRequest } from "./dispatcher.ts";
 import { type Channel, RESPONSE_TIMEOUT_MS, WAIT_SLACK_MS } from "./protocol_handler.ts";
 
 /** A client may have vanished unnoticed during a longer wait, so it must renew its lease soon [P-113]. */
 const LONG_WAIT_MS = 1_000;
 
+type LeaseRequest = Extract<
+  CheckedRequest,
+  { readonly op: "lease" | "startAttempt" | "getLease" | "renewLease" | "releaseLease" }
+>;
+
 export interface NativeLeasesOptions {
   readonly sessions: Sessions;
-  readonly dispatcher: Dispatcher;
   readonly leases: Leases;
   readonly limits: { readonly locksPerSessionMax: number };
 }
 
+/** Call every method in a batch. */
 export class NativeLeases {
   readonly #options: NativeLeasesOptions;
   readonly #channel: Channel;
-  /** The requests in progress, by id. */
-  readonly #pending = new Map<number, AbortController>();
+  /** The acquires that have no response yet, by id. */
+  readonly #waits = new Map<number, Pending<Grant>>();
 
   constructor(options: NativeLeasesOptions, channel: Channel) {
     this.#options = options;
     this.#channel = channel;
   }
 
-  /** Executes a request and sends its response later. */
-  execute(session: Session, request: LeaseRequest): void {
-    const { id, op } = request;
+  /** Executes a request. Only an acquire that has to wait is responded to later. */
+  execute({ access, client }: Session, request: LeaseRequest): void {
+    const { id, key } = request;
     // A repeated id shares the response of the original.
-    if (this.#pending.has(id)) return;
-    const { locksPerSessionMax } = this.#options.limits;
-    if (op === "lease" && this.#pending.size >= locksPerSessionMax) {
-      const message = `Too many pending lease requests (--locks-per-session-max is ${locksPerSessionMax}).`;
-      return this.#channel.send(errorFrame(id, { code: "LIMIT", message }));
+    if (this.#waits.has(id)) return;
+    try {
+      if (request.op === "lease") this.#acquire({ access, client, key }, request);
+      else this.#send(id, this.#change({ access, client, key }, request), RESPONSE_TIMEOUT_MS);
+    } catch (error) {
+      this.#send(id, errorFrame(id, faultOf(error)), request.op === "lease" ? WAIT_SLACK_MS : RESPONSE_TIMEOUT_MS);
     }
-    const controller = new AbortController();
-    this.#pending.set(id, controller);
-    // A drain refuses waits itself.
-    if (op !== "lease") session.trackResponse(id);
-    const caller = { access: session.access, client: session.client, signal: controller.signal };
-    void this.#run(caller, request).then((outcome) =>
+  }
+
+  /** Cancels an acquire, and returns whether it had no response yet. A reported grant remains. */
+  cancel(id: number): boolean {
+    this.#waits.get(id)?.cancel();
+    return this.#waits.has(id);
+  }
+
+  /** Cancels all waits, because the connection has closed. */
+  close(): void {
+    for (const wait of this.#waits.values()) wait.cancel();
+  }
+
+  #acquire({ access, client, key }: KeyHolder, request: Checked<"lease">): void {
+    const { leases, limits: { locksPerSessionMax } } = this.#options;
+    const { id, keyGenerated: isKeyGenerated, idempotencyKey } = request;
+    if (this.#waits.size >= locksPerSessionMax) {
+      refuse("LIMIT", `Too many pending lease requests (--locks-per-session-max is ${locksPerSessionMax}).`);
+    }
+    const requester = { access, client, key, idempotencyKey, isKeyGenerated, mustRenewAfterMs: LONG_WAIT_MS };
+    const outcome = leases.acquire(requester, request);
+    if (!("result" in outcome)) return this.#sendGrant(id, outcome);
+    this.#waits.set(id, outcome);
+    const respond = (send: () => void) =>
       this.#channel.defer(() => {
-        assert(this.#pending.delete(id), "a lease request gets one response");
-        session.responded(id);
-        this.#respond(request, outcome);
-      })
+        this.#waits.delete(id);
+        send();
+      });
+    outcome.result.then(
+      (grant) => respond(() => this.#sendGrant(id, grant)),
+      (error) => respond(() => this.#send(id, errorFrame(id, faultOf(error)), WAIT_SLACK_MS)),
     );
   }
 
-  /** Cancels a request, and returns whether it was in progress. A lease that is already granted remains. */
-  cancel(id: number): boolean {
-    const controller = this.#pending.get(id);
-    void Promise.resolve().then(() => controller?.abort("cancelled"));
-    return controller !== undefined;
-  }
-
-  /** Cancels all requests, because the connection has closed. */
-  close(): void {
-    for (const id of this.#pending.keys()) this.cancel(id);
-  }
-
-  async #run(
-    caller: Caller & { readonly signal: AbortSignal },
-    request: LeaseRequest,
-  ): Promise<PromiseSettledResult<LeaseResult>> {
-    const { dispatcher, leases, sessions: { clock } } = this.#options;
-    // Leases run their own batches, so start after the current one.
-    await undefined;
-    try {
-      const sinceMs = clock.now();
-      const value = await dispatcher.callLease(caller, request);
-      if (value.isNew && clock.now() - sinceMs > LONG_WAIT_MS) await leases.requireRenewal(value.lease);
-      return { status: "fulfilled", value };
-    } catch (reason) {
-      return { status: "rejected", reason };
+  /** Returns the response to a request about a held lease. */
+  #change(caller: KeyHolder, request: Exclude<LeaseRequest, Checked<"lease">>): string {
+    const { leases } = this.#options;
+    switch (request.op) {
+      case "releaseLease":
+        leases.release(caller, request);
+        return encodeMessage({ id: request.id, ok: true });
+      case "renewLease":
+        return stateFrame(request.id, leases.renew(caller, request));
+      case "getLease":
+        return stateFrame(request.id, leases.confirm(caller, request));
+      case "startAttempt":
+        return stateFrame(request.id, leases.startAttempt(caller, request));
+      default:
+        return assertNever(request, "request");
     }
   }
 
-  /** Describes the lease only now, because it may have ended since the request completed. */
-  #respond({ id, op }: LeaseRequest, outcome: PromiseSettledResult<LeaseResult>): void {
+  #sendGrant(id: number, grant: Grant): void {
+    this.#send(id, stateFrame(id, grant, grant.isNew), WAIT_SLACK_MS, grant);
+  }
+
+  /** A response that the journal has not confirmed after `timeoutMs` is replaced, and its grant undone. */
+  #send(id: number, frame: string, timeoutMs: number, grant?: Grant): void {
     const { leases, sessions: { clock } } = this.#options;
-    const { lease, isNew, attempt } = outcome.status === "fulfilled" ? outcome.value : {};
-    let frame: string;
-    try {
-      if (outcome.status === "rejected") throw outcome.reason;
-      const state = op === "releaseLease" ? undefined : leases.describe(outcome.value.lease, attempt);
-      frame = encodeMessage(Object.assign({ id, ok: true as const }, state, { new: isNew }));
-    } catch (error) {
-      frame = errorFrame(id, faultOf(error));
-    }
     this.#channel.send(frame, {
-      dueMs: clock.now() + (op === "lease" ? WAIT_SLACK_MS : RESPONSE_TIMEOUT_MS),
+      dueMs: clock.now() + timeoutMs,
       replace(fault) {
-        if (lease && op === "lease") void Promise.resolve().then(() => leases.withdraw(lease));
+        if (grant) leases.withdraw(grant);
         return errorFrame(id, fault);
       },
     });
   }
 }
 
-function errorFrame(
-  id: number,
-  { code, message, blockedBy, cycle, version }: ErrorBody,
-): string {
-  return encodeMessage({
-    id,
-    ok: false,
-    error: { code, message, blockedBy, cycle, version },
-  });
+function stateFrame(id: number, { state }: LeaseReport, isNew?: boolean): string {
+  return encodeMessage(Object.assign({ id, ok: true as const, new: isNew }, state));
+}
+
+function errorFrame(id: number, { code, message, blockedBy, cycle, version }: ErrorBody): string {
+  return encodeMessage({ id, ok: false, error: { code, message, blockedBy, cycle, version } });
 }

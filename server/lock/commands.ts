@@ -37,8 +37,8 @@ export interface SessionParams {
   /** The account whose quotas the session uses. */
   readonly account?: string | undefined;
   /**
-   * Whether the client tracks each lock's TTL itself, as lease holders do. Such a session is never
-   * detached.
+   * Whether the session belongs to a lease key, or to a reservation. Its client tracks each lock's TTL
+   * itself, so it is never detached.
    */
   readonly isConnectionless?: boolean | undefined;
   /** For a proxied session, the id of the daemon that has the client's connection. */

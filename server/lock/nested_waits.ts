@@ -43,7 +43,7 @@ type Edges = (blocker: LockRequest) => readonly Waiter[];
 export class NestedWaits {
   /** Whether a session is in its grace period. The table does not know that, so the dispatcher sets this. */
   isDetached: (session: SessionId) => boolean = () => false;
-  readonly #sessions: ReadonlyMap<SessionId, SessionLocks>;
+  readonly #sessions: Pick<ReadonlyMap<SessionId, SessionLocks>, "get">;
   readonly #waiters = new Set<Waiter>();
   /**
    * The waits inside each lock, with the reference that names the lock. The key is text, because a restart
@@ -51,7 +51,7 @@ export class NestedWaits {
    */
   readonly #byLock = new Map<string, Map<Waiter, EnclosingLock>>();
 
-  constructor(sessions: ReadonlyMap<SessionId, SessionLocks>) {
+  constructor(sessions: Pick<ReadonlyMap<SessionId, SessionLocks>, "get">) {
     this.#sessions = sessions;
   }
 

@@ -23,6 +23,7 @@ import { ChurnMap } from "../runtime/churn_map.ts";
 import type { Timed } from "../runtime/deadlines.ts";
 import type { Quotas } from "../runtime/quotas.ts";
 import { getOrCreate } from "../runtime/portable.ts";
+import { SmallMap } from "../runtime/small_map.ts";
 import { SortedKeys } from "../runtime/sorted_keys.ts";
 import type { Acquire, SessionId, SessionParams } from "./commands.ts";
 import { isKeptSession, publicSessionId } from "./minimum_hold.ts";
@@ -244,14 +245,14 @@ export function waitEntriesOf(waiter: Waiter): readonly QueueEntry[] {
   return waiter instanceof Conversion ? [waiter.entry] : waiter.entries;
 }
 
-/** The locks and waits of one session. */
+const NO_ENTRIES_BY_KEY: ReadonlyMap<never, never> = new Map<never, never>();
+
+/** The locks and waits of one session. Every lease key has one, so it allocates little until it must. */
 export class SessionLocks {
   /** WAITING and HELD requests by their ids. */
-  readonly requests = new ChurnMap<number, LockRequest>();
-  /** Pending conversions, by id. */
-  readonly conversions = new Map<number, Conversion>();
-  /** Waiting requests and conversions, by owner. Empty sets are removed. */
-  readonly waitsOfOwner = new Map<string, Set<Waiter>>();
+  readonly requests: SmallMap<number, LockRequest> = new SmallMap();
+  #conversions: Map<number, Conversion> | undefined;
+  #waitsOfOwner: Map<string, Set<Waiter>> | undefined;
   #requestsOfOwner: Map<string, Set<LockRequest>> | undefined;
   /** The number of its waiting requests and conversions. */
   waiterCount = 0;
@@ -278,6 +279,8 @@ export class SessionLocks {
     { graceMs = 0, subject = "", account = "", isConnectionless = false, proxy, isJobsOnly = false }: Partial<
       SessionParams
     > = {},
+    /** The monotonic time at which the session was opened. */
+    readonly sinceMs = 0,
     /** Counts {@link names} for all sessions. */
     readonly used?: Quotas,
     /** Counts the {@link metadataBytes} of all sessions. */
@@ -291,6 +294,16 @@ export class SessionLocks {
     this.subject = subject;
     this.account = account;
     this.isConnectionless = isConnectionless;
+  }
+
+  /** Pending conversions, by id. */
+  get conversions(): ReadonlyMap<number, Conversion> {
+    return this.#conversions ?? NO_ENTRIES_BY_KEY;
+  }
+
+  /** Waiting requests and conversions, by owner. Empty sets are removed. */
+  get waitsOfOwner(): ReadonlyMap<string, ReadonlySet<Waiter>> {
+    return this.#waitsOfOwner ?? NO_ENTRIES_BY_KEY;
   }
 
   /** Requests, by owner, without empty sets. Only deadlock detection needs it, so it is built on demand. */
@@ -355,9 +368,10 @@ export class SessionLocks {
   /** Records that a request or conversion begins to wait. */
   addWait(waiter: Waiter): void {
     this.waiterCount++;
+    if (waiter instanceof Conversion) (this.#conversions ??= new Map()).set(waiter.id, waiter);
     const { owner } = requestOf(waiter);
     if (owner === undefined) return;
-    const waits = getOrCreate(this.waitsOfOwner, owner, () => new Set<Waiter>());
+    const waits = getOrCreate(this.#waitsOfOwner ??= new Map(), owner, () => new Set<Waiter>());
     if (waits.size === 1) countBranching(waits, 1);
     if (waits.size > 0) countBranching([waiter], 1);
     waits.add(waiter);
@@ -366,10 +380,11 @@ export class SessionLocks {
   /** Records that a wait is over. */
   removeWait(waiter: Waiter): void {
     this.waiterCount--;
+    if (waiter instanceof Conversion) this.#conversions!.delete(waiter.id);
     const { owner } = requestOf(waiter);
     if (owner === undefined) return;
-    const waits = this.waitsOfOwner.get(owner)!;
-    removeFrom(this.waitsOfOwner, owner, waiter);
+    const waits = this.#waitsOfOwner!.get(owner)!;
+    removeFrom(this.#waitsOfOwner!, owner, waiter);
     if (waits.size > 0) countBranching([waiter], -1);
     if (waits.size === 1) countBranching(waits, -1);
   }

@@ -291,7 +291,7 @@ export function heldLock(lock: LockRequest, epochMs: number): HeldLock {
 }
 
 /** Returns the end of a lock's minimum hold in Unix milliseconds, or undefined if it has none. */
-function keptUntilOf(lock: LockRequest, epochMs: number): number | undefined {
+export function keptUntilOf(lock: LockRequest, epochMs: number): number | undefined {
   return lock.command.atLeastMs ? Math.round(epochMs + minimumHoldEndMs(lock)) : undefined;
 }
 

@@ -15,6 +15,7 @@ import type { CancelledState, ClientProfile, LossReason, WaitCycle } from "../..
 import { covers, type Mode, MODE_BIT } from "../../client/protocol/modes.ts";
 import { isSameClient } from "../../client/protocol/text.ts";
 import { assert } from "../runtime/assert.ts";
+import { ChurnMap } from "../runtime/churn_map.ts";
 import { Deadlines, type Timers } from "../runtime/deadlines.ts";
 import { take } from "../runtime/portable.ts";
 import { Quotas } from "../runtime/quotas.ts";
@@ -146,7 +147,7 @@ const LONG_QUEUE = 64;
 
 /** The lock table. */
 export class LockTable {
-  readonly sessions = new Map<SessionId, SessionLocks>();
+  readonly sessions: ChurnMap<SessionId, SessionLocks> = new ChurnMap();
   /** The names that are held or waited for. */
   readonly resources: Resources = new Resources();
   readonly nestedWaits: NestedWaits = new NestedWaits(this.sessions);
@@ -253,7 +254,7 @@ export class LockTable {
     now = 0,
     params: Partial<SessionParams> = {},
   ): SessionLocks {
-    const session = this.restoreSession(id, client, params);
+    const session = this.restoreSession(id, client, now, params);
     this.#journal?.openSession(id, client, params, now);
     return session;
   }
@@ -262,10 +263,11 @@ export class LockTable {
   restoreSession(
     id: SessionId,
     client: ClientProfile | undefined,
+    sinceMs: number,
     params: Partial<SessionParams>,
   ): SessionLocks {
     assert(!this.sessions.has(id), "a session is opened once");
-    const session = new SessionLocks(id, client, params, this.#lockQuotas, this.#metadataQuotas);
+    const session = new SessionLocks(id, client, params, sinceMs, this.#lockQuotas, this.#metadataQuotas);
     this.sessions.set(id, session);
     return session;
   }
@@ -1194,13 +1196,12 @@ export class LockTable {
 
   /** Converts to a stronger mode, queues the conversion, or refuses it. */
   #convertUp(conversion: Conversion, now: number): void {
-    const { resource, request: { session }, id, isTry } = conversion;
+    const { resource, request: { session }, isTry } = conversion;
     const isFree = resource.canConvert(conversion);
     if (!isFree && isTry) {
       return this.#observeRefusal(conversion, this.#responder.blocked(conversion, "BUSY"));
     }
     conversion.request.conversion = conversion;
-    session.conversions.set(id, conversion);
     session.addWait(conversion);
     resource.addConversion(conversion);
     // Even an unblocked conversion jumps ahead of the queue, which can create a cycle through another request
@@ -1282,7 +1283,6 @@ export class LockTable {
     conversion.state = "ended";
     this.#undecided.delete(conversion);
     request.conversion = undefined;
-    request.session.conversions.delete(conversion.id);
     this.#deadlines.remove(conversion);
     resource.removeConversion(conversion);
   }

@@ -424,6 +424,7 @@ export const METRICS: readonly Metric[] = [
 
 function countSessions(sessions: Sessions): Sample[] {
   const byTransport = new Map<string, { connected: number; detached: number }>();
+  byTransport.set("lease", { connected: sessions.leaseRegistry.keyCount, detached: 0 });
   for (const { transport, state } of sessions.all()) {
     const counts = getOrCreate(byTransport, transport, () => ({ connected: 0, detached: 0 }));
     counts[state === "detached" ? "detached" : "connected"]++;

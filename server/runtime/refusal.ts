@@ -28,6 +28,35 @@ export function faultOf(error: unknown): ErrorBody {
   throw error;
 }
 
+/**
+ * Runs `work` in a batch, and returns its result. A batch treats every exception as a bug, so a
+ * {@link Refusal} is thrown only after the batch has ended.
+ */
+export function inBatch<T>(batch: (work: () => void) => void, work: () => T): T {
+  let outcome: { readonly result: T } | Refusal | undefined;
+  batch(() => {
+    try {
+      outcome = { result: work() };
+    } catch (error) {
+      if (!(error instanceof Refusal)) throw error;
+      outcome = error;
+    }
+  });
+  if (outcome === undefined) throw new Refusal(INTERNAL_ERROR);
+  if (outcome instanceof Refusal) throw outcome;
+  return outcome.result;
+}
+
+/** Returns the error of a request whose signal is aborted. */
+export function refusalOfAbort({ reason }: AbortSignal): Refusal {
+  return reason instanceof Refusal ? reason : new Refusal(REQUEST_CANCELLED);
+}
+
+/** Returns the error of a request whose session the daemon has ended. There is no `reason` at shutdown. */
+export function sessionClosed(reason: string | undefined): Fault {
+  return reason === undefined ? SHUTTING_DOWN : { code: "SESSION_GONE", message: `Session closed: ${reason}.` };
+}
+
 export const SHUTTING_DOWN = {
   code: "DRAINING",
   message: "The server is shutting down. Retry, or use another server.",

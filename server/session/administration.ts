@@ -7,12 +7,16 @@
 import type { Checked, Health, ServerStatus, SessionState } from "../../client/protocol/messages.ts";
 import { callerText } from "../auth/access.ts";
 import { visibleCycles, visibleTo } from "../auth/redaction.ts";
+import type { SessionLocks } from "../lock/request.ts";
 import { refuse } from "../runtime/refusal.ts";
-import { auditFields, type Caller, type Session } from "./session.ts";
+import { auditFields, type Caller } from "./session.ts";
 import type { Sessions } from "./sessions.ts";
 
 /** How many reserved names `status` lists. */
 const RESERVED_NAMES_MAX = 100;
+
+/** How the key of a lease appears among the sessions. */
+const LEASE_KEY = { state: "open", transport: "lease", dueMs: Infinity } as const;
 
 /** The members of a managed etcd cluster. Both methods are idempotent, and can reject with a Refusal. */
 export interface Roster {
@@ -52,20 +56,28 @@ export class Administration {
 
   /** Returns at most `limit` sessions with ids after `after`, in order of their ids (by code unit). */
   list({ after = "", limit }: { readonly after?: string | undefined; readonly limit: number }): SessionPage {
-    const found = this.#options.sessions.firstAfter(after, limit + 1);
-    const page = found.slice(0, limit).map((session) => this.#describe(session));
+    const { sessions } = this.#options;
+    const found = [
+      ...sessions.firstAfter(after, limit + 1).map(({ locks }) => locks),
+      ...sessions.leaseRegistry.firstAfter(after, limit + 1),
+    ].sort((one, other) => one.id < other.id ? -1 : 1);
+    const page = found.slice(0, limit).map((locks) => this.#describe(locks));
     return { sessions: page, next: found.length > limit ? page.at(-1)?.session ?? null : null };
   }
 
   /** Terminates a session. Its client receives the reason immediately, or when it tries to resume. */
   kick(caller: Caller, { id: request, session: kicked, reason }: Checked<"kick">): object {
     const { sessions, batch } = this.#options;
-    const session = sessions.find(kicked) ?? refuse("SESSION_GONE", `Session "${kicked}" was not found.`);
-    sessions.audit("session.kick", { ...auditFields(caller), kicked, kickedClient: session.client, reason });
+    const session = sessions.find(kicked);
+    const locks = session?.locks ?? sessions.leaseRegistry.find(kicked) ??
+      refuse("SESSION_GONE", `Session "${kicked}" was not found.`);
+    sessions.audit("session.kick", { ...auditFields(caller), kicked, kickedClient: locks.client, reason });
+    const [why, by] = [`kicked: ${reason}`, callerText(caller.access, caller.client)];
     batch(() => {
+      if (!session) return sessions.leaseRegistry.terminate(locks, why, by);
       // A client that kicks its own session could not receive the response afterwards.
       if (session === caller) session.respond(request, {});
-      sessions.terminate(session, `kicked: ${reason}`, callerText(caller.access, caller.client));
+      sessions.terminate(session, why, by);
     });
     return {};
   }
@@ -142,9 +154,11 @@ export class Administration {
     return sessions.drain.remainingMs(caller) ?? drainTimeoutMs;
   }
 
-  #describe(session: Session): SessionState {
-    const { epochMs } = this.#options.sessions.store;
-    const { id, client, state, transport, sinceMs, graceMs, dueMs, access: { subject } } = session;
+  #describe(locks: SessionLocks): SessionState {
+    const { sessions } = this.#options;
+    const { epochMs } = sessions.store;
+    const { id, client, sinceMs, graceMs, subject } = locks;
+    const { state, transport, dueMs } = sessions.find(id) ?? LEASE_KEY;
     return {
       session: id,
       subject,
@@ -154,8 +168,8 @@ export class Administration {
       since: Math.round(epochMs + sinceMs),
       ...(graceMs > 0 ? { grace: graceMs } : {}),
       ...(state === "detached" ? { expires: Math.round(epochMs + dueMs) } : {}),
-      locks: session.locks.lockCount,
-      waits: session.locks.waiterCount,
+      locks: locks.lockCount,
+      waits: locks.waiterCount,
     };
   }
 }

@@ -17,7 +17,8 @@ import type { Clock } from "../runtime/clock.ts";
 import type { Task, Timers } from "../runtime/deadlines.ts";
 import { SHUTTING_DOWN } from "../runtime/refusal.ts";
 import type { Store } from "../store/store.ts";
-import { type Caller, isConnectionless, type Session, type Standby } from "./session.ts";
+import type { LeaseRegistry } from "./leases/registry.ts";
+import type { Caller, Session, Standby } from "./session.ts";
 
 /** Limits the average rate at which a drain scans sessions. */
 const SCANNED_PER_MS = 100;
@@ -38,6 +39,7 @@ export interface DrainHost {
   readonly store: Store;
   readonly clock: Clock;
   readonly timers: Timers;
+  readonly leases: Pick<LeaseRegistry, "refuseWaits" | "endAll">;
   all(): Iterable<Session>;
   /** Disconnects a session, and either leaves it in the store for the next daemon or ends it. */
   handOver(session: Session, options: { readonly isLeft: boolean }): void;
@@ -87,7 +89,12 @@ export class Drain {
   ): boolean {
     if (this.hasDisconnected) return false;
     if (this.remainingMs(client) === undefined || (isQueryOnly && graceMs === 0)) return true;
-    return this.#hasSuccessor && (graceMs > 0 || isConnectionless(transport));
+    return this.#hasSuccessor && (graceMs > 0 || transport === "http");
+  }
+
+  /** Whether a lease may be granted or awaited now. It survives a shutdown, but its wait cannot. */
+  get acceptsLeases(): boolean {
+    return this.#state.name === "serving" || (this.#state.name === "draining" && this.#hasSuccessor);
   }
 
   /**
@@ -99,13 +106,12 @@ export class Drain {
     // A proxy drains its client itself, when its own daemon shuts down.
     if (session.proxy !== undefined) return true;
     return this.#hasSuccessor &&
-      (session.graceMs > 0 || session.isConnectionless || session.state === "detached");
+      (session.graceMs > 0 || session.transport === "http" || session.state === "detached");
   }
 
-  /** Whether the session may lock and wait now. A lease survives a shutdown, but its wait cannot. */
+  /** Whether the session may lock and wait now. */
   mayWait(session: Session): boolean {
-    if (this.remainingMs(session) === undefined) return true;
-    return this.spares(session) && !(session.isConnectionless && this.hasDisconnected);
+    return this.remainingMs(session) === undefined || this.spares(session);
   }
 
   /** → DRAINING. Sessions keep their locks for up to `timeoutMs`, or until the next daemon restores them. */
@@ -116,6 +122,7 @@ export class Drain {
     for (const session of [...this.#host.all()]) {
       if (!this.spares(session)) session.listener?.drain?.(timeoutMs);
     }
+    if (!this.acceptsLeases) this.#host.leases.refuseWaits();
     this.#refuseWaits((session) => !this.mayWait(session));
   }
 
@@ -149,17 +156,17 @@ export class Drain {
   }
 
   /**
-   * → DISCONNECTED. "connected" spares saved leases, which are served until the HTTP port closes. Their waits
-   * are still refused, because such a wait cannot outlive its request.
+   * → DISCONNECTED. Saved leases are still served until the HTTP port closes. Their waits are refused,
+   * because such a wait cannot outlive its request.
    */
-  disconnect(scope: "connected" | "all"): void {
+  disconnect(): void {
+    const { leases } = this.#host;
     // Refuse waits before ending sessions, or the freed locks would go to requests that are about to fail.
-    this.#refuseWaits(hasSavedLeases);
+    leases.refuseWaits();
     const endsMs = this.#state.name === "serving" ? Infinity : this.#state.endsMs;
     this.#state = { name: "disconnected", endsMs };
-    for (const session of [...this.#host.all()]) {
-      if (scope === "all" || !hasSavedLeases(session)) this.#handOver(session);
-    }
+    for (const session of [...this.#host.all()]) this.#handOver(session);
+    if (!this.#hasSuccessor) leases.endAll();
   }
 
   #refuseWaits(isSelected: (session: Session) => boolean): void {
@@ -210,9 +217,4 @@ export class Drain {
     const isLeft = isRestored ? this.spares(session) : session.graceMs > 0 && !session.locks.isEmpty;
     this.#host.handOver(session, { isLeft });
   }
-}
-
-/** Whether a session holds leases that survive this daemon. */
-function hasSavedLeases({ transport, graceMs }: Session): boolean {
-  return transport === "lease" && graceMs > 0;
 }

@@ -5,18 +5,12 @@
  */
 import { Buffer } from "node:buffer";
 import { createHash, timingSafeEqual } from "node:crypto";
-import type { Checked, CheckedRequest, ClientProfile, LostLock } from "../../client/protocol/messages.ts";
+import type { CheckedRequest, ClientProfile, LostLock } from "../../client/protocol/messages.ts";
 import type { SessionLocks } from "../lock/request.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Timed } from "../runtime/deadlines.ts";
 import type { LogFields } from "../runtime/log.ts";
-import {
-  type Acquire,
-  type Effect,
-  INTERNAL_REQUEST_ID,
-  type Renew,
-  type SessionId,
-} from "../lock/commands.ts";
+import { type Effect, INTERNAL_REQUEST_ID, type SessionId } from "../lock/commands.ts";
 import { REQUEST_CANCELLED } from "../runtime/refusal.ts";
 import type { Store } from "../store/store.ts";
 import type { Access } from "../auth/access.ts";
@@ -33,11 +27,8 @@ type SessionlessOperation =
   | "renewLease"
   | "releaseLease";
 
-/** A validated request that a session can execute, from any API. Leases use some more fields. */
-export type Command =
-  | Exclude<CheckedRequest, { readonly op: SessionlessOperation | "acquire" | "renew" }>
-  | Checked<"acquire"> & Pick<Acquire, "isKeyGenerated" | "creator">
-  | Checked<"renew"> & Pick<Renew, "limitMs" | "extendsOnly" | "changesNothing" | "attempt">;
+/** A validated request that a session can execute, from any API. */
+export type Command = Exclude<CheckedRequest, { readonly op: SessionlessOperation }>;
 
 /** The response to a request that does not concern the lock table. */
 export interface Result {
@@ -84,7 +75,7 @@ export type LifecycleState = "open" | "detached" | "ended";
 export type SessionInit =
   & Pick<
     Session,
-    "locks" | "secret" | "sinceMs" | "lastResumeId" | "access" | "listener" | "transport"
+    "locks" | "secret" | "lastResumeId" | "access" | "listener" | "transport"
   >
   & { readonly proxy?: string | undefined };
 
@@ -101,8 +92,6 @@ export class Session implements Timed, Caller {
   readonly graceMs: number;
   /** The resume secret. Undefined if there is no grace period. */
   readonly secret: Secret | undefined;
-  /** The monotonic time at which the session was opened. */
-  readonly sinceMs: number;
   /** The account for quotas. It does not change if the session is resumed from another address. */
   readonly account: string;
   /** For a proxied session, the id of the daemon that has the client's connection. */
@@ -125,8 +114,6 @@ export class Session implements Timed, Caller {
   endReason: string | undefined = undefined;
   /** The client's permissions. */
   access: Access;
-  /** For a session of leases, the client that has sent the current request. */
-  sender: ClientProfile | undefined;
   /** Receives the session's effects. Only set while the session is open. */
   listener: SessionListener | undefined;
   /** The transport of the current or most recent connection. */
@@ -147,7 +134,6 @@ export class Session implements Timed, Caller {
     this.graceMs = known.locks.graceMs;
     this.secret = known.secret;
     this.proxy = known.proxy;
-    this.sinceMs = known.sinceMs;
     this.lastResumeId = known.lastResumeId;
     this.access = known.access;
     this.account = known.access.account;
@@ -181,11 +167,6 @@ export class Session implements Timed, Caller {
     store.table.refuseWaits([this.locks], REQUEST_CANCELLED, clock.now());
   }
 
-  /** Whether the session has no connection: it holds leases, or serves one HTTP request. */
-  get isConnectionless(): boolean {
-    return isConnectionless(this.transport);
-  }
-
   /** Set while a standby forwards the client's connection. */
   get forwarding(): Forwarding | undefined {
     return this.listener?.forwarding;
@@ -201,13 +182,6 @@ export class Session implements Timed, Caller {
   responded(request: number): void {
     if (request === this.#executingRequest) this.#executingRequest = undefined;
     if (this.pendingResponses.size > 0) this.pendingResponses.delete(request);
-  }
-
-  /**
-   * Returns the permissions of a pending request. Without a connection, each request has its own access key.
-   */
-  accessOf(request: number): Access {
-    return this.listener?.accessOf?.(request) ?? this.access;
   }
 
   /** Makes a drain wait for the response to this request. */
@@ -241,11 +215,6 @@ export class Session implements Timed, Caller {
   end(): void {
     this.#sessions.end(this);
   }
-}
-
-/** See {@link Session.isConnectionless}. */
-export function isConnectionless(transport: string | undefined): boolean {
-  return transport === "lease" || transport === "http";
 }
 
 /**
@@ -308,8 +277,6 @@ export interface SessionListener {
   readonly hasTimedOut?: boolean;
   /** The size of the output buffer. Absent in protocols without watches. */
   readonly unsentBytes?: number;
-  /** Returns the permissions of a pending request. Absent if all requests use those of the session. */
-  accessOf?(request: number): Access | undefined;
   /** Handles an effect for the session. */
   onEffect(effect: SessionEffect): void;
   /**

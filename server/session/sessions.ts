@@ -1,5 +1,6 @@
 /**
  * A daemon's session registry. Opens, resumes and ends sessions, and routes the store's effects to them.
+ * The keys of leases have no session in this sense. See {@link LeaseRegistry}.
  *
  * | from | to | trigger |
  * |---|---|---|
@@ -11,7 +12,7 @@
  * | OPEN | ENDED | disconnect, without a grace period [detach] |
  * | OPEN, DETACHED | ENDED | no message for one grace period [detach, end] |
  * | OPEN | DETACHED | a standby fails; without a grace period, the locks are only withheld [detach] |
- * | – | DETACHED, or OPEN for leases | restart or takeover [restore] |
+ * | – | DETACHED | restart or takeover [restore] |
  * | OPEN, DETACHED | ENDED | shutdown leaves the session for the next daemon [#handOver] |
  *
  * - OPEN: the listener receives every effect. The connection times out if the client is silent.
@@ -25,7 +26,6 @@
  *
  * @module
  */
-import { LIFE_MS_MAX } from "../../client/protocol/limits.ts";
 import type { ClientProfile, LostLock, NameState, Party, Resume } from "../../client/protocol/messages.ts";
 import { redact, visibleTo } from "../auth/redaction.ts";
 import { assert } from "../runtime/assert.ts";
@@ -47,9 +47,9 @@ import type { RestoredSession, Store } from "../store/store.ts";
 import { type Access, accessOfRestored, type Authenticator } from "../auth/access.ts";
 import { Drain, type DrainHost } from "./drain.ts";
 import { EarlyReleases } from "./early_release.ts";
+import { LeaseRegistry } from "./leases/registry.ts";
 import {
   type Command,
-  isConnectionless,
   Secret,
   Session,
   type SessionInit,
@@ -77,6 +77,7 @@ export class Sessions {
   readonly authenticator: Authenticator;
   readonly drain: Drain;
   readonly earlyReleases: EarlyReleases;
+  readonly leaseRegistry: LeaseRegistry;
   readonly dispatch: SessionsOptions["dispatch"];
   readonly audit: SessionsOptions["audit"];
   /** Counts of events since the start. */
@@ -117,7 +118,8 @@ export class Sessions {
     );
     this.authenticator = options.authenticator;
     this.dispatch = options.dispatch;
-    this.drain = new Drain({ ...options, all: () => this.all(), handOver: this.#handOver });
+    const leases = this.leaseRegistry = new LeaseRegistry({ ...options, counts: this.counts });
+    this.drain = new Drain({ ...options, leases, all: () => this.all(), handOver: this.#handOver });
     this.store = options.store;
     this.earlyReleases = new EarlyReleases(options.store.table);
     this.store.isCongested = (id) =>
@@ -144,9 +146,14 @@ export class Sessions {
     this.#decoy = new Secret(options.newSecret());
   }
 
-  /** The number of sessions, including detached ones. */
+  /** The number of sessions as operators see them: including detached ones, and the keys of leases. */
   get size(): number {
-    return this.#sessions.size;
+    return this.#sessions.size + this.leaseRegistry.keyCount;
+  }
+
+  /** Whether a client is connected or may still resume. A lease needs no daemon until it is used again. */
+  get hasClients(): boolean {
+    return this.#sessions.size > 0;
   }
 
   /** The number of detached sessions. */
@@ -178,7 +185,7 @@ export class Sessions {
   /** Returns the id of the daemon that has the connection of a session's client, if there is one. */
   #daemonOf(session: Session | undefined): string | undefined {
     if (session?.proxy !== undefined) return session.proxy;
-    if (session?.state !== "open" || session.isConnectionless) return undefined;
+    if (session?.state !== "open" || session.transport === "http") return undefined;
     return session.forwarding?.standby.daemon ?? this.#options.daemons?.ownId;
   }
 
@@ -187,7 +194,7 @@ export class Sessions {
    * {@link Refusal} at shutdown or at the limit.
    */
   open(listener: SessionListener, client: ClientProfile | undefined, options: OpenOptions): Session {
-    const { access, transport = "tcp", lease, isQueryOnly = false, isJobsOnly } = options;
+    const { access, transport = "tcp", isQueryOnly = false, isJobsOnly } = options;
     const { defaultGraceMs, graceMsMax } = this.#options.limits;
     const requestedMs = Math.max(options.graceMs ?? 0, options.hasDefaultGrace ? defaultGraceMs : 0);
     const graceMs = Math.min(requestedMs, graceMsMax);
@@ -199,13 +206,8 @@ export class Sessions {
       this.counts.refused++;
       refuse("LIMIT", `Cannot open a session with a grace period: too many detached sessions; ${excess}.`);
     }
-    // A lease session is never detached. Its grace period makes the store protect each lease for its whole
-    // TTL.
-    const leaseGraceMs = this.store.isJournaled ? LIFE_MS_MAX : 0;
-    const id = (lease?.sessionId ?? this.#options.newId()) as SessionId;
-    const fields = { id, client, access, listener, transport, isJobsOnly, lastResumeId: 0, graceMs };
-    if (lease) fields.graceMs = leaseGraceMs;
-    const session = this.#create(fields);
+    const id = this.#options.newId() as SessionId;
+    const session = this.#create({ id, client, access, listener, transport, isJobsOnly, lastResumeId: 0, graceMs });
     session.isVisitor = isQueryOnly && this.drain.remainingMs(listener) !== undefined;
     return session;
   }
@@ -228,25 +230,21 @@ export class Sessions {
 
   #create(
     fields:
-      & Omit<SessionInit, "locks" | "secret" | "sinceMs">
+      & Omit<SessionInit, "locks" | "secret">
       & Pick<Session, "id" | "client" | "graceMs">
       & Pick<OpenOptions, "isJobsOnly">,
   ): Session {
     const { id, client, access: { subject, account }, transport, graceMs, proxy, isJobsOnly } = fields;
-    const sinceMs = this.clock.now();
-    let secret: Secret | undefined;
-    // Nobody resumes a session of leases. Sharing the decoy, which is never revealed, saves a hash per lease.
-    if (graceMs > 0) secret = transport === "lease" ? this.#decoy : new Secret(this.#options.newSecret());
-    const locks = this.store.table.openSession(id, client, sinceMs, {
+    const secret = graceMs > 0 ? new Secret(this.#options.newSecret()) : undefined;
+    const locks = this.store.table.openSession(id, client, this.clock.now(), {
       graceMs,
       digest: secret?.digest,
       subject,
       account,
-      isConnectionless: isConnectionless(transport),
       proxy,
       isJobsOnly,
     });
-    const session = new Session(Object.assign(fields, { locks, secret, sinceMs }), this);
+    const session = new Session(Object.assign(fields, { locks, secret }), this);
     this.counts.opened++;
     this.#sessions.set(id, session);
     this.#ids.added(id);
@@ -313,7 +311,7 @@ export class Sessions {
    * because its client may have received a pong just before its daemon failed.
    */
   restore(state: RestoredSession): void {
-    const { id, graceMs, digest, subject = "", account = "", isConnectionless } = state;
+    const { id, graceMs, digest, subject = "", account = "" } = state;
     const { dueMs = Infinity, validForMs = 0 } = state;
     const session = new Session({
       lastResumeId: 0,
@@ -321,12 +319,11 @@ export class Sessions {
       locks: this.store.table.sessions.get(id)!,
       secret: digest === undefined ? undefined : new Secret({ digest }),
       access: accessOfRestored(this.authenticator, subject, account),
-      listener: NO_LISTENER,
-      transport: isConnectionless ? "lease" : "tcp",
+      listener: undefined,
+      transport: "tcp",
     }, this);
     this.#sessions.set(id, session);
     this.#ids.added(id);
-    if (isConnectionless) return;
     this.#startGracePeriod(session, Math.min(dueMs, this.clock.now() + (graceMs || validForMs)));
   }
 
@@ -335,10 +332,10 @@ export class Sessions {
     const now = this.clock.now();
     // Only a client that can resume still expects its waits. Any other would never learn of a grant, which
     // would block the name until the session expires.
-    const unresumable = [...this.all()].filter(({ state, graceMs, proxy }) =>
-      state !== "detached" || graceMs === 0 || proxy !== undefined
-    );
-    this.store.table.refuseWaits(unresumable.map(({ locks }) => locks), SHUTTING_DOWN, now);
+    const unresumable = [...this.all()].filter(({ graceMs, proxy }) => graceMs === 0 || proxy !== undefined);
+    const keys = this.leaseRegistry.idleKeys();
+    this.store.table.refuseWaits([...unresumable.map(({ locks }) => locks), ...keys], SHUTTING_DOWN, now);
+    for (const key of keys) this.leaseRegistry.closeIfEmpty(key);
     this.store.table.retryAll(now);
     for (const session of unresumable) if (session.locks.isEmpty) this.end(session);
   }
@@ -350,8 +347,9 @@ export class Sessions {
       this.counts.breaks++;
       this.audit("lock.broken", breakRecord(effect));
     }
-    // An asynchronous effect may arrive after its session has ended, and a kept lock has no client.
-    if (!session || ("request" in effect && effect.request === INTERNAL_REQUEST_ID)) return;
+    // The registry ignores the effects of kept locks, and of sessions that have ended.
+    if (!session) return this.leaseRegistry.deliver(effect);
+    if ("request" in effect && effect.request === INTERNAL_REQUEST_ID) return;
     // Remember the loss even if the client seems connected, because the connection may already be dead.
     if (effect.type === "lost" && session.graceMs > 0) this.#remember(session, effect);
     this.#send(session, effect);
@@ -361,8 +359,7 @@ export class Sessions {
     if ("request" in effect) session.responded(effect.request);
     // The most frequent responses reveal nothing about other clients.
     if (effect.type === "granted" || effect.type === "released") return session.listener?.onEffect(effect);
-    const access = "request" in effect ? session.accessOf(effect.request) : session.access;
-    const visible = redact(mapParties(effect, this.#withGrace), access);
+    const visible = redact(mapParties(effect, this.#withGrace), session.access);
     if (visible.type === "yield") return this.watches.notifyYield(visible, this.clock.now());
     const isBrief = visible.type === "refused" &&
       this.#unsentBytes(session.id) > BRIEF_FRACTION * this.#options.limits.outputBytesMax;
@@ -450,23 +447,10 @@ export class Sessions {
     for (const session of [...this.#sessions.values()]) {
       const { listener, id, client, graceMs, access } = session;
       const { subject, ended } = access;
-      if (session.isConnectionless && (ended === undefined || access.isReplaced)) {
-        // These requests are authenticated individually, and the subject still has a valid key. Ending the
-        // session would take the leases from a client that has merely rotated its key.
-        const waiting = session.locks.waitIds();
-        const revoked = waiting.filter((request) => session.accessOf(request).ended !== undefined);
-        const isInUse = session.locks.lockCount > 0 || revoked.length < waiting.length;
-        if (ended === undefined || isInUse) {
-          const now = this.clock.now();
-          for (const target of revoked) this.store.table.cancel(id, INTERNAL_REQUEST_ID, target, now);
-          continue;
-        }
-      }
       if (ended === undefined) continue;
       // The subject has another valid key, as in a rotation, and the client keeps its locks if it resumes
       // with that. A proxy resumes with its client's old key, is refused, and then disconnects that client.
-      // The session of a lease key cannot be resumed, and ends.
-      if (!session.isConnectionless && graceMs > 0 && access.isReplaced) {
+      if (graceMs > 0 && access.isReplaced) {
         if (listener) session.detach(listener);
         listener?.disconnect();
         continue;
@@ -474,6 +458,7 @@ export class Sessions {
       this.audit("session.revoked", { session: id, subject, client, reason: ended });
       this.terminate(session, ended);
     }
+    this.leaseRegistry.terminateRevoked();
   }
 
   /** Throws an AssertionError if a session violates the state descriptions in the module header. */
@@ -490,6 +475,7 @@ export class Sessions {
       if (state === "detached") detached++;
     }
     assert(detached === this.detachedCount, "detached sessions are counted");
+    this.leaseRegistry.checkInvariants();
   }
 
   /** Keys expire by the wall clock, which can be stepped, so the check runs at least once a minute. */
@@ -524,7 +510,7 @@ export class Sessions {
 
   /** Unregisters a session that has ended or moved. Returns false if it was already unregistered. */
   #forget(session: Session): boolean {
-    // Compare objects, because a lease key can have a new session with the same id.
+    // Compare objects, because a proxy can open a new session with the same id.
     if (this.#sessions.get(session.id) !== session) return false;
     this.watches.endSession(session.id);
     this.#sessions.delete(session.id);
@@ -557,6 +543,15 @@ export class Sessions {
     this.#detached.remove(session);
     session.dueMs = Infinity;
   }
+}
+
+export interface SessionContext {
+  readonly sessions: Sessions;
+  /**
+   * Runs `work`, which must not throw, in a batch. Every call into a session needs one, see
+   * `server/net/connections.ts`.
+   */
+  readonly batch: (work: () => void) => void;
 }
 
 export interface SessionsOptions {
@@ -610,8 +605,6 @@ export interface OpenOptions {
   readonly transport?: string;
   /** Whether the session is for queries or administration, and so is accepted during a drain. */
   readonly isQueryOnly?: boolean | undefined;
-  /** For the session of a lease key: its id, which must be unused. */
-  readonly lease?: { readonly sessionId: string } | undefined;
 }
 
 export interface ResumeOptions {
@@ -627,9 +620,6 @@ function endingAfterGracePeriod({ graceMs, proxy }: Session): Ending {
   if (graceMs === 0 || proxy !== undefined) return SERVER_STOPPED;
   return { outcome: "disconnected", why: `for ${graceMs / 1_000} s` };
 }
-
-/** Stands in for the listener of a restored lease session until `Leases` has attached its own. */
-const NO_LISTENER: SessionListener = { onEffect() {}, disconnect() {} };
 
 /** Builds the audit record of a break: who requested it, and who held the locks. */
 function breakRecord(

@@ -94,11 +94,10 @@ export interface StoreOptions {
   readonly openLockFiles?: ((host: LockFilesHost) => LockFiles) | undefined;
 }
 
-/** A session that a store has restored at startup or takeover. */
+/** A connection's session that a store has restored at startup or takeover. */
 export interface RestoredSession extends SessionParams, Partial<SessionStatus> {
   readonly id: SessionId;
   readonly client: ClientProfile | undefined;
-  readonly sinceMs: number;
   readonly validForMs?: number | undefined;
 }
 
@@ -274,9 +273,9 @@ export class Store implements Admitter {
    * Returns how long a session's current and future locks stay safe if the store's server never responds
    * again. Infinity if they are safe for as long as the session lasts.
    */
-  validForMs({ graceMs, isConnectionless }: SessionLocks): number {
-    // A takeover gives other sessions a full grace period, and leases their remaining TTL.
-    if (graceMs > 0 || isConnectionless) return Infinity;
+  validForMs({ graceMs }: SessionLocks): number {
+    // A takeover gives such a session a full grace period.
+    if (graceMs > 0) return Infinity;
     return this.#persistence?.validForMs ?? Infinity;
   }
 
@@ -324,26 +323,19 @@ export class Store implements Admitter {
     for (const request of this.table.allRequests()) this.#writer!.change(request);
   }
 
-  /** Opens a saved session, and returns it if it has a client. */
+  /** Opens a saved session, and returns it if a client can resume it or relies on its grace period. */
   #restoreSession(
     id: SessionId,
     { saved, requests, highestId }: ReplayedSession,
     epochMs: number,
   ): RestoredSession | undefined {
-    const { client, sinceMs, detachedUntilMs, ...params } = saved;
-    this.table.restoreSession(id, client, params).highestId = highestId;
+    this.table.restoreSession(id, saved.client, saved.sinceMs - epochMs, saved).highestId = highestId;
     this.#writer!.restoreSession(id, saved, requests.has(highestId) ? 0 : highestId);
-    if (!isKeptSession(id)) {
-      return {
-        id,
-        client,
-        ...params,
-        sinceMs: sinceMs - epochMs,
-        dueMs: (detachedUntilMs ?? Infinity) - epochMs,
-      };
-    }
-    if (requests.size === 0) this.table.endSession(id, this.#options.clock.now());
-    return undefined;
+    const isKept = isKeptSession(id);
+    if (isKept && requests.size === 0) this.table.endSession(id, this.#options.clock.now());
+    if (isKept || saved.isConnectionless) return undefined;
+    const { client, sinceMs: _, detachedUntilMs, ...params } = saved;
+    return { id, client, ...params, dueMs: (detachedUntilMs ?? Infinity) - epochMs };
   }
 
   #restoreRequest({ id, lock, saved }: SavedLock, epochMs: number): void {

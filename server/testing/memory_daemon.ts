@@ -20,7 +20,7 @@ import { SILENT_LOG } from "../runtime/log.ts";
 import { Scheduler } from "../runtime/scheduler.ts";
 import { NO_AUTHENTICATION } from "../auth/access.ts";
 import { Administration } from "../session/administration.ts";
-import { Leases } from "../session/leases.ts";
+import { Leases } from "../session/leases/leases.ts";
 import { Sessions } from "../session/sessions.ts";
 import { Store } from "../store/store.ts";
 
@@ -84,12 +84,10 @@ export class MemoryDaemon {
       batch,
       limits,
       jobs,
-      leases,
       administration: this.#administration(),
     });
     const options = {
       sessions,
-      dispatcher,
       leases,
       server: { name: SERVER_NAME, version: SOFTWARE_VERSION },
       limits: { frameBytesMax, locksPerSessionMax },

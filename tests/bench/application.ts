@@ -49,6 +49,8 @@ const require = createRequire(import.meta.url);
 const HOST = "127.0.0.1";
 /** The retry delay of libraries that poll. redlock's default of 200 ms would inflate its waits. */
 const RETRY_MS = 10;
+/** The default limit. */
+const LOCKS_PER_SESSION = 10_000;
 
 const body = async () => {};
 const openRedis = (options = {}) => new (require("ioredis").Redis)(port, HOST, options);
@@ -212,6 +214,19 @@ const COMMANDS = {
       const acquire = () => client.acquire(`held/${serial++}`);
       held.push(await concurrently(Math.min(share, count - first), acquire));
     }
+    return count;
+  },
+  /** Acquires `count` locks or leases from 64 tasks, and keeps them. */
+  async fill(count: number, kind: "lock" | "lease") {
+    const open = (index: number) => openClient(index, { grace: "2m" });
+    const clients = await concurrently(Math.ceil(count / LOCKS_PER_SESSION), open);
+    let next = 0;
+    await concurrently(64, async () => {
+      while (next < count) {
+        const [client, name] = [clients[Math.floor(next / LOCKS_PER_SESSION)]!, `held/${next++}`];
+        await (kind === "lock" ? client.acquire(name) : client.lease(name, { ttl: "24h" }));
+      }
+    });
     return count;
   },
   /** Waits until every holder has resumed or lost its session. Returns the number of locks still held. */

@@ -8,7 +8,7 @@ import { findProgram } from "../support/fencing/program.ts";
 import type { Workload } from "./application.ts";
 import type { Feature } from "./features.ts";
 import { measure, type System } from "./measure.ts";
-import { type Build, ROOT, type Testbed } from "./processes.ts";
+import { type Application, type Build, ROOT, type Testbed } from "./processes.ts";
 import { format, formatRatio, markdownTable, perSecond, quantile, ratios } from "./report.ts";
 import { daemonOf, type Server, wholeOf } from "./servers.ts";
 
@@ -53,24 +53,30 @@ const ALL: readonly Feature[] = [...IN_EVERY_LIBRARY, "tree", "value", "watch", 
 const IN_PYTHON: readonly Feature[] = [...IN_EVERY_LIBRARY, "value", "watch"];
 const IN_CLI = ALL.filter((feature) => feature !== "watch");
 
-export interface InterfacesOptions {
+/** The server and the libraries of one commit. */
+interface Version {
   readonly build: Build;
-  readonly applicationPath: string;
   readonly startGo: (server: Server) => System;
   readonly startJava: (server: Server) => System;
+}
+
+export interface InterfacesOptions {
+  readonly current: Version;
+  /** Another commit, whose interfaces replace the peers. */
+  readonly against: (Version & { readonly name: string }) | undefined;
+  readonly applicationPath: string;
   readonly roundMs: number;
   /** Selects the cells whose text `INTERFACE: COLUMN` matches. */
   readonly selection: RegExp;
 }
 
+/** Starts the interfaces of one version, each followed by its peers if there are any. */
 async function startInterfaces(
   bed: Testbed,
-  daemon: Server,
-  options: InterfacesOptions,
-): Promise<Interface[]> {
-  const { applicationPath, build } = options;
-  const [redis, consul] = [await bed.redis(), await bed.consul(CONSUL!)];
-  const etcd = wholeOf(await bed.deploy({ store: "etcd", servers: 0, etcd: { members: 1 } }));
+  { build, startGo, startJava }: Version,
+  { applicationPath, against }: InterfacesOptions,
+): Promise<{ readonly interfaces: Interface[]; readonly holder: Application }> {
+  const daemon = daemonOf(await bed.daemon(build));
   const web = { ...daemon, port: daemon.httpPort! };
   const node = (library: Parameters<Testbed["application"]>[1], server: Server, client = build.client) =>
     bed.application(applicationPath, library, server, { ...build, client });
@@ -82,31 +88,49 @@ async function startInterfaces(
     const args = [`PYTHONPATH=${cwd}:${build.root}/client/python`, "python3", `${source}/application.py`];
     return bed.program("env", [...args, library, style, String(server.port)], library, server);
   };
+  const ours: Interface[] = [
+    { name: "TypeScript", system: node("distrilock", daemon), features: ALL },
+    { name: "WebSocket", system: node("websocket", web), features: ALL },
+    { name: "HTTP", system: node("http", web), features: ALL.filter((feature) => feature !== "lease") },
+    { name: "Python", system: python("distrilock", "threads", daemon), features: IN_PYTHON, manyTasks: 16 },
+    { name: "asyncio", system: python("distrilock", "asyncio", daemon), features: IN_PYTHON },
+    { name: "Go", system: startGo(daemon), features: IN_EVERY_LIBRARY },
+    { name: "Java", system: startJava(daemon), features: IN_EVERY_LIBRARY },
+    { name: "CLI", system: node("cli", daemon, await bed.installCli(build)), features: IN_CLI, manyTasks: 2 },
+  ];
+  const holder = node("distrilock", daemon);
+  if (against) return { interfaces: ours, holder };
+  const [redis, consul] = [await bed.redis(), await bed.consul(CONSUL!)];
+  const etcd = wholeOf(await bed.deploy({ store: "etcd", servers: 0, etcd: { members: 1 } }));
   const peer = (name: string, peerOf: string, system: System, manyTasks = 64): Interface => {
     return { name, peerOf, system, features: ["lock"], manyTasks };
   };
-  return [
-    { name: "TypeScript", system: node("distrilock", daemon), features: ALL },
-    { name: "WebSocket", system: node("websocket", web), features: ALL },
+  const interfaces = withPeers(ours, [
     peer("TCP", "WebSocket", node("distrilock", daemon)),
-    { name: "HTTP", system: node("http", web), features: ALL.filter((feature) => feature !== "lease") },
     peer("etcd's gateway", "HTTP", node("etcd-gateway", etcd)),
-    { name: "Python", system: python("distrilock", "threads", daemon), features: IN_PYTHON, manyTasks: 16 },
     peer("redis-py", "Python", python("redis-py", "threads", redis), 16),
-    { name: "asyncio", system: python("distrilock", "asyncio", daemon), features: IN_PYTHON },
     peer("redis-py, asyncio", "asyncio", python("redis-py", "asyncio", redis)),
-    { name: "Go", system: options.startGo(daemon), features: IN_EVERY_LIBRARY },
-    { name: "Java", system: options.startJava(daemon), features: IN_EVERY_LIBRARY },
-    { name: "CLI", system: node("cli", daemon, await bed.installCli(build)), features: IN_CLI, manyTasks: 2 },
     peer("consul lock", "CLI", node("consul", consul, CONSUL), 2),
     peer("etcdctl lock", "CLI", node("etcdctl", etcd), 2),
-  ];
+  ]);
+  return { interfaces, holder };
+}
+
+function withPeers(ours: readonly Interface[], peers: readonly Interface[]): Interface[] {
+  return ours.flatMap((own) => [own, ...peers.filter(({ peerOf }) => peerOf === own.name)]);
 }
 
 export async function measureInterfaces(bed: Testbed, options: InterfacesOptions): Promise<string> {
-  const daemon = daemonOf(await bed.daemon(options.build));
-  const interfaces = await startInterfaces(bed, daemon, options);
-  const holder = bed.application(options.applicationPath, "distrilock", daemon, options.build);
+  const { against } = options;
+  const current = await startInterfaces(bed, options.current, options);
+  const other = against && await startInterfaces(bed, against, options);
+  const asPeer = (each: Interface) => ({
+    ...each,
+    name: `${each.name} of ${against!.name}`,
+    peerOf: each.name,
+  });
+  const interfaces = other ? withPeers(current.interfaces, other.interfaces.map(asPeer)) : current.interfaces;
+  const holders = other ? [current.holder, other.holder] : [current.holder];
   // Compilers need longer than a round's warm-up.
   const warming = Object.values(systemsFor(interfaces, COLUMNS[1]!, 1, options.selection));
   for (const system of warming) await system.call("run", { tasks: 1, names: "new" }, 2 * options.roundMs);
@@ -115,7 +139,9 @@ export async function measureInterfaces(bed: Testbed, options: InterfacesOptions
     for (const factor of [1, 10]) {
       const systems = systemsFor(interfaces, column, factor, options.selection);
       if (Object.keys(systems).length === 0) continue;
-      if (column.feature === "list") await holder.call("hold", column.size * (factor === 1 ? 1 : 9), 1, {});
+      for (const holder of column.feature === "list" ? holders : []) {
+        await holder.call("hold", column.size * (factor === 1 ? 1 : 9), 1, {});
+      }
       const workload = { title: `${column.title} × ${factor}`, tasks: 1, names: "new" } as const;
       const rows = await measure(systems, [workload], { roundMs: options.roundMs / 5, slices: 1 });
       for (const row of rows) {

@@ -7,7 +7,7 @@
 import { deepEqual } from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { parseArgs } from "node:util";
-import { compiledCore, dependenciesOf, javac } from "../clients/drivers/java.ts";
+import { dependenciesOf, javac } from "../clients/drivers/java.ts";
 import { buildBurst, BURST_CLIENTS, BURST_COUNTS } from "../support/daemon/gob_burst.ts";
 import type { LoopbackSpec } from "../support/deployment/loopback/loopback.ts";
 import { NO_ETCD } from "../support/etcd/etcd_cluster.ts";
@@ -19,6 +19,7 @@ import { hasTool } from "../support/tools.ts";
 import type { Library, Workload } from "./application.ts";
 import { measureHistoryQueries } from "./history.ts";
 import { CONSUL, measureInterfaces } from "./interfaces.ts";
+import { measureLeases } from "./leases.ts";
 import { measure as measureAt, type System, type TitledWorkload } from "./measure.ts";
 import { type Application, type Build, HAS_ZOOKEEPER, ROOT, Testbed } from "./processes.ts";
 import {
@@ -143,25 +144,34 @@ async function measureBurst(outer: Testbed): Promise<string> {
 
 type Starter = (library: string, server: Server) => Application;
 
-async function goStarter(bed: Testbed): Promise<Starter> {
-  const path = await bed.buildGoApplication();
+async function goStarter(bed: Testbed, build = current): Promise<Starter> {
+  const path = await bed.buildGoApplication(build);
   return (library, server) => bed.program(path, [library, String(server.port)], library, server);
 }
 
-async function javaStarter(bed: Testbed): Promise<Starter> {
-  const libraries = `${await compiledCore()}:${await dependenciesOf(`${ROOT}tests/bench/java`)}`;
-  const classPath = await javac([`${ROOT}tests/bench/java/Bench.java`], libraries);
+async function javaStarter(bed: Testbed, { root } = current): Promise<Starter> {
+  const sources = [
+    `${root}/client/java/src/main/java/distrilock/*.java`,
+    `${ROOT}tests/bench/java/Bench.java`,
+  ];
+  const classPath = await javac(sources, await dependenciesOf(`${ROOT}tests/bench/java`));
   return (library, server) =>
     bed.program("java", ["-cp", classPath, "Bench", library, String(server.port)], library, server);
 }
 
 async function measureFeatures(bed: Testbed): Promise<string> {
-  const [startGo, startJava] = [await goStarter(bed), await javaStarter(bed)];
+  const libraries = async (build: Build) => {
+    const [startGo, startJava] = [await goStarter(bed, build), await javaStarter(bed, build)];
+    return {
+      build,
+      startGo: (server: Server) => startGo("distrilock", server),
+      startJava: (server: Server) => startJava("distrilock", server),
+    };
+  };
   return await measureInterfaces(bed, {
-    build: current,
+    current: await libraries(current),
+    against: other && { name: options.against!, ...await libraries(other) },
     applicationPath,
-    startGo: (server) => startGo("distrilock", server),
-    startJava: (server) => startJava("distrilock", server),
     roundMs,
     selection: new RegExp(options.workloads),
   });
@@ -341,10 +351,11 @@ const SECTIONS = [
   { name: "etcd", run: measureEtcd, missing: NO_ETCD },
   { name: "history", run: measureHistory, missing: undefined },
   { name: "postgres-history", run: measurePostgresHistory, missing: NO_POSTGRES },
+  { name: "leases", run: () => measureLeases(builds, applicationPath), missing: undefined },
   { name: "scale", run: measureScale, missing: undefined },
 ];
 /** The sections that can compare two commits. */
-const COMPARING = ["application", "burst", "postgres", "replica", "idle", "etcd"];
+const COMPARING = ["application", "interfaces", "burst", "postgres", "replica", "idle", "etcd", "leases"];
 
 const { values: options, positionals } = parseArgs({
   allowPositionals: true,

@@ -99,9 +99,9 @@ export class Testbed extends AsyncDisposableStack {
   }
 
   /** Compiles the Go application, and returns its path. */
-  async buildGoApplication(): Promise<string> {
+  async buildGoApplication({ root }: Build): Promise<string> {
     const path = `${this.directory()}/application`;
-    await runProgram("go", ["build", "-buildvcs=false", "-o", path], { cwd: `${ROOT}tests/bench/go` });
+    await runProgram("go", ["build", "-buildvcs=false", "-o", path], { cwd: `${root}/tests/bench/go` });
     return path;
   }
 

@@ -12,8 +12,7 @@ import { visibleTo } from "../../auth/redaction.ts";
 import { constantTimeEqual } from "../../runtime/constant_time.ts";
 import { randomString } from "../../runtime/random_string.ts";
 import type { Access } from "../../auth/access.ts";
-import { Refusal } from "../../runtime/refusal.ts";
-import type { Lease } from "../../session/leases.ts";
+import { inBatch, Refusal } from "../../runtime/refusal.ts";
 import { grantTimeoutMs } from "../protocol_handler.ts";
 import { acquireOverHttp, KEY_BYTES } from "../rest/leases.ts";
 import { badRequest, ownStatusOf, retryAfter, STATUS_OF } from "../rest/problem.ts";
@@ -51,8 +50,8 @@ export function dutchRoutes(context: HttpContext): Routes {
     "DELETE /releaselock": (request) => {
       const query = queryOf(request);
       const [name, key] = [query.get("lockname") ?? "", query.get("token") ?? ""];
-      return jsonResponse({ servername, lockname: name, lockreleased: false }, async () => {
-        await dutch.release(request, { name, key });
+      return jsonResponse({ servername, lockname: name, lockreleased: false }, () => {
+        dutch.release(request, { name, key });
         return { lockreleased: true };
       });
     },
@@ -64,7 +63,7 @@ export function dutchRoutes(context: HttpContext): Routes {
 const TEXT = { "content-type": "text/plain; charset=utf-8", "cache-control": "no-store" };
 
 /** Builds an old-API response: the result, or `false`. Errors are rethrown for {@link errorAsFalse}. */
-async function textResponse(work: () => Promise<string>): Promise<HttpResponse> {
+async function textResponse(work: () => string | Promise<string>): Promise<HttpResponse> {
   try {
     return { status: 200, headers: TEXT, body: await work() };
   } catch (error) {
@@ -130,7 +129,7 @@ class DutchLocks {
    * Held leases by name. All are exclusive, so a name has at most one. The keys are cached because deriving
    * thousands of them in {@link list} would block the event loop.
    */
-  readonly #held = new Map<string, SavedLease & { readonly lease: Lease; readonly key: string }>();
+  readonly #held = new Map<string, SavedLease & { readonly remainingMs: () => number; readonly key: string }>();
   /** The persisted copy of `#held`, from which the next daemon restores it. */
   readonly #saved: Map<string, SavedLease>;
 
@@ -138,9 +137,7 @@ class DutchLocks {
     this.#context = context;
     this.#saved = context.sessions.store.map("doubledutch");
     for (const [name, saved] of [...this.#saved]) {
-      const lease = context.leases.get(saved.id);
-      if (lease) this.#track(name, lease, saved);
-      else this.#saved.delete(name);
+      if (!this.#track(name, saved)) this.#saved.delete(name);
     }
   }
 
@@ -148,14 +145,17 @@ class DutchLocks {
     return this.#context.leases.derive("doubledutch", seed);
   }
 
-  #track(name: string, lease: Lease, saved: SavedLease): void {
-    this.#held.set(name, { ...saved, lease, key: this.#keyOf(saved.seed) });
-    this.#saved.set(name, saved);
-    lease.onEnd = () => {
-      if (this.#held.get(name)?.lease !== lease) return;
+  /** Lists a lease until it ends. Returns false if it has already ended. */
+  #track(name: string, saved: SavedLease): boolean {
+    const remainingMs = this.#context.leases.follow(saved.id, () => {
+      if (this.#held.get(name)?.id !== saved.id) return;
       this.#held.delete(name);
       this.#saved.delete(name);
-    };
+    });
+    if (!remainingMs) return false;
+    this.#held.set(name, { ...saved, remainingMs, key: this.#keyOf(saved.seed) });
+    this.#saved.set(name, saved);
+    return true;
   }
 
   /** Acquires a lock, and resolves to its key. Rejects with a {@link Refusal}. */
@@ -176,11 +176,10 @@ class DutchLocks {
     if (request.method === "HEAD") throw badRequest("A HEAD request cannot acquire a lock. Use GET.", 405);
     const command = { op: "acquire", names: [name], mode: "EX", wait, ttl } as const;
     request.confirmWithinMs = grantTimeoutMs(ttl);
-    const { leases } = this.#context;
     const seed = randomString(KEY_BYTES);
     const key = this.#keyOf(seed);
     const client = { name: "a DoubleDutch client", host: request.peer };
-    const { lease } = await acquireOverHttp(request, this.#context, { command, client, key, isKeyNew: true })
+    const { id } = await acquireOverHttp(request, this.#context, command, { client, key, isKeyNew: true })
       .catch(
         (error) => {
           // The command is already validated, so BAD_REQUEST means that the name is in use as a semaphore.
@@ -190,24 +189,20 @@ class DutchLocks {
           throw isContention ? new Refusal({ ...error.error, code: "BUSY" }) : error;
         },
       );
-    if (leases.get(lease.id)) this.#track(name, lease, { id: lease.id, seed, subject });
+    this.#track(name, { id, seed, subject });
     return key;
   }
 
-  /** Releases a lock. Rejects with a {@link Refusal} if the key is wrong or another subject owns the lock. */
-  async release(
+  /** Releases a lock. Throws a {@link Refusal} if the key is wrong or another subject owns the lock. */
+  release(
     request: HttpRequest,
     { name: text, key }: { readonly name: string; readonly key: string },
-  ): Promise<string> {
+  ): string {
     this.#authenticate(request);
-    const { leases } = this.#context;
+    const { leases, batch } = this.#context;
     const name = readDutchName(text);
-    const holder = { ...request.caller, key };
-    const lease = leases.lookUp(holder, name);
-    if (!lease && leases.endReservation(holder, { name })) return "released";
-    if (!lease) throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is not held with this key.` });
-    await leases.release(lease);
-    return "released";
+    if (inBatch(batch, () => leases.unlock({ ...request.caller, key }, name))) return "released";
+    throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is not held with this key.` });
   }
 
   /**
@@ -216,15 +211,14 @@ class DutchLocks {
    */
   list(request: HttpRequest): object[] {
     const caller = this.#authenticate(request);
-    const { sessions: { clock }, apiKey } = this.#context;
+    const { apiKey } = this.#context;
     const isVisible = visibleTo(caller);
-    return [...this.#held].flatMap(([name, { lease, key, subject }]) => {
-      const lock = lease.session.held(lease.request);
-      if (!lock || !isVisible(name)) return [];
+    return [...this.#held].flatMap(([name, { remainingMs, key, subject }]) => {
+      if (!isVisible(name)) return [];
       return {
         lockname: name,
         sessiontoken: apiKey !== null && subject === caller.subject ? key : "",
-        remaining: Math.max(0, Math.ceil((lock.endsMs - clock.now()) / 1_000)),
+        remaining: Math.max(0, Math.ceil(remainingMs() / 1_000)),
       };
     });
   }

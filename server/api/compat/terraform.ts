@@ -10,8 +10,8 @@
  */
 import type { Party } from "../../../client/protocol/messages.ts";
 import type { Access } from "../../auth/access.ts";
-import { faultOf, Refusal } from "../../runtime/refusal.ts";
-import { executeOnce } from "../../session/async_session.ts";
+import { faultOf, inBatch, Refusal } from "../../runtime/refusal.ts";
+import { executeOnce } from "../../session/single_request.ts";
 import { acquireOverHttp } from "../rest/leases.ts";
 import { badRequest } from "../rest/problem.ts";
 import { authenticate, type HttpRequest, readRest, readRestAcquire } from "../rest/request.ts";
@@ -32,7 +32,7 @@ export function terraformRoutes(context: HttpContext): Routes {
         throw badRequest('Invalid field "ID": expected 1 to 64 printable ASCII characters.');
       }
       const name = nameOf(request);
-      const acquireRequest = readRestAcquire({
+      const { command, client } = readRestAcquire({
         ttl: STATE_TTL_MS_DEFAULT,
         ...request.queryFields("ttl", "wait"),
         name,
@@ -44,7 +44,7 @@ export function terraformRoutes(context: HttpContext): Routes {
       const key = keyOf(name, ID);
       try {
         // As an idempotency key, it also keeps a late duplicate from locking again after the UNLOCK.
-        await acquireOverHttp(request, context, { ...acquireRequest, key, idempotencyKey: key });
+        await acquireOverHttp(request, context, command, { client, key, idempotencyKey: key });
         return json({ ID });
       } catch (error) {
         if (!(error instanceof Refusal) || !["BUSY", "TIMEOUT"].includes(error.error.code)) throw error;
@@ -60,13 +60,13 @@ export function terraformRoutes(context: HttpContext): Routes {
       const name = nameOf(request);
       const key = keyOf(name, String(ID));
       const holder = { ...request.caller, key };
-      // After an error, the tools would advise a force-unlock of a state that is free.
-      if (leases.endReservation(holder, { name, isExact: true })) return json({});
-      const lease = leases.lookUp(holder, name);
-      if (lease) await leases.release(lease);
-      else if (ID !== undefined && leases.hasEnded(caller, key)) {
+      // Ending a reservation is a success. After an error, the tools would advise to force-unlock a free
+      // state.
+      if (inBatch(context.batch, () => leases.unlock(holder, name))) return json({});
+      if (ID !== undefined && leases.hasEnded(caller, key)) {
         throw new Refusal({ code: "NOT_HELD", message: `Lock "${name}" is no longer held.` });
-      } else await forceUnlock(context, { caller, name, id: ID, signal: request.signal });
+      }
+      await forceUnlock(context, { caller, name, id: ID, signal: request.signal });
       return json({});
     },
   };

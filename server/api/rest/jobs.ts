@@ -5,22 +5,20 @@
  */
 import type { Fields } from "../../../client/protocol/codec.ts";
 import type { JobStart } from "../../../client/protocol/messages.ts";
-import type { SessionId } from "../../lock/commands.ts";
 import { deferred } from "../../runtime/portable.ts";
-import { Refusal, REQUEST_CANCELLED } from "../../runtime/refusal.ts";
+import { refusalOfAbort } from "../../runtime/refusal.ts";
 import { within } from "../../runtime/within.ts";
 import type { Call } from "../dispatcher.ts";
 import type { HttpContext, Routes } from "./context.ts";
-import { findById } from "./leases.ts";
+import { keyHolderOf, leaseIdOf } from "./leases.ts";
 import { type HttpRequest, readRest } from "./request.ts";
 import { json } from "./response.ts";
 
 export function jobRunRoutes({ dispatcher, leases }: HttpContext): Routes {
   const asHolder = async <O extends "startJob" | "finishJob">(request: HttpRequest, op: O, own?: Fields) => {
-    const lease = findById(request, leases);
     // These requests have no token, so they cannot be used with attempts.
-    leases.requireToken(lease, {});
-    const caller = { ...request.caller, id: lease.sessionId as SessionId };
+    const lease = leases.getCurrent(keyHolderOf(request), { leaseId: leaseIdOf(request) });
+    const caller = { ...request.caller, id: lease.session };
     const command = readRest(op, request.bodyFields(), { ...own, lock: lease.request });
     const response = await dispatcher.call(caller, command as unknown as Call);
     return { lease, command, response };
@@ -50,5 +48,5 @@ async function sleep(ms: number, signal: AbortSignal): Promise<void> {
   signal.addEventListener("abort", wake);
   if (!signal.aborted) await within(aborted, ms);
   signal.removeEventListener("abort", wake);
-  if (signal.aborted) throw signal.reason instanceof Refusal ? signal.reason : new Refusal(REQUEST_CANCELLED);
+  if (signal.aborted) throw refusalOfAbort(signal);
 }

@@ -5,88 +5,82 @@
  */
 import { waitWarning } from "../../../client/protocol/duration.ts";
 import { type Fields, formatValue, isKeyText, KEY_FORMAT } from "../../../client/protocol/codec.ts";
-import { covers } from "../../../client/protocol/modes.ts";
-import type { Attempt } from "../../lock/commands.ts";
+import type { Checked } from "../../../client/protocol/messages.ts";
 import { randomString } from "../../runtime/random_string.ts";
-import { Refusal } from "../../runtime/refusal.ts";
-import {
-  type KeyHolder,
-  type Lease,
-  type Leases,
-  type Precondition,
-  type Requester,
-} from "../../session/leases.ts";
-import type { LeaseRequest } from "../dispatcher.ts";
+import { inBatch, Refusal, refusalOfAbort } from "../../runtime/refusal.ts";
+import type {
+  Grant,
+  KeyHolder,
+  LeaseCommand,
+  LeaseReport,
+  Pending,
+  Precondition,
+  Requester,
+} from "../../session/leases/leases.ts";
 import { WAIT_SLACK_MS } from "../protocol_handler.ts";
 import type { HttpContext, Routes } from "./context.ts";
 import { badRequest } from "./problem.ts";
-import { type HttpRequest, readRest, readRestAcquire, readRestWait, type RestAcquire } from "./request.ts";
+import { type HttpRequest, readRest, readRestAcquire, readRestWait } from "./request.ts";
 import { type HttpResponse, json } from "./response.ts";
 
 /** Gives a generated key 32 characters. */
 export const KEY_BYTES = 24;
 
 export function leaseRoutes(context: HttpContext): Routes {
-  const { leases, dispatcher } = context;
-  /** Runs the native operation on the lease of the request's key. */
-  const call = (request: HttpRequest, op: Exclude<LeaseRequest["op"], "lease">, fields: () => Fields) => {
-    const { key } = keyHolderOf(request);
-    return dispatcher.callLease(request.caller, readRest(op, fields(), { key }) as LeaseRequest);
-  };
-  const change = async (request: HttpRequest, op: "renewLease" | "startAttempt") => {
-    const { lease, attempt } = await call(request, op, () => request.bodyFields());
-    return stateResponse(leases, lease, attempt);
-  };
-  const byId = (request: HttpRequest) => findById(request, leases);
+  const { leases, batch } = context;
   return {
     "POST /v1/locks": (request) => acquire(request, context),
-    "GET /v1/locks/:lock": (request) => currentState(leases, byId(request)),
-    "DELETE /v1/locks/:lock": async (request) => {
-      const [holder, id] = [keyHolderOf(request), leaseIdOf(request)];
-      const { precondition, fields } = splitPrecondition(releaseFields(request));
-      // Rejects unknown fields.
-      readRest("release", fields, { lock: 1 });
-      await leases.releaseById(holder, id, precondition);
-      return json({ lock: id });
+    "GET /v1/locks/:lock": (request) => {
+      const [holder, leaseId] = [keyHolderOf(request), leaseIdOf(request)];
+      return stateResponse(leases.get(holder, { leaseId }));
     },
-    "POST /v1/locks/:lock/renew": async (request) => {
-      const lease = byId(request);
-      const { precondition, fields } = splitPrecondition(request.bodyFields());
-      const attempt = leases.attemptOf(lease);
-      await leases.renew(lease, { ...readRest("renew", fields, { lock: lease.request }), ...precondition });
-      return stateResponse(leases, lease, attempt);
+    "DELETE /v1/locks/:lock": (request) => {
+      const [holder, release] = [keyHolderOf(request), readById(request, "release", releaseFields)];
+      return json({ lock: inBatch(batch, () => leases.release(holder, release)) });
+    },
+    "POST /v1/locks/:lock/renew": (request) => {
+      const [holder, renewal] = [keyHolderOf(request), readById(request, "renew")];
+      return stateResponse(inBatch(batch, () => leases.renew(holder, renewal)));
     },
     "POST /v1/locks/:lock/convert": (request) => convert(request, context),
-    "POST /v1/locks/:lock/verify": (request) => verify(request, leases),
-    "PUT /v1/locks/:lock/value": async (request) => {
-      const lease = byId(request);
-      const { precondition, fields } = splitPrecondition(request.bodyFields());
-      const command = readRest("set", fields, { lock: lease.request });
-      leases.requireVersion(lease, precondition, "set the value of");
-      const stored = lease.session.execute("value-set", command, () => {
-        lease.value = { text: command.value ?? "", valid: true };
-      });
-      // Another request can change the lease before this one resumes.
-      const raised = lease.session.held(lease.request)?.version;
-      await stored;
-      return json({ lock: lease.id, version: raised });
+    "POST /v1/locks/:lock/verify": async (request) => {
+      const [holder, leaseId] = [keyHolderOf(request), leaseIdOf(request)];
+      const { token, ...fields } = request.bodyFields();
+      // Rejects unknown fields.
+      readRest("verify", fields, { lock: 1 });
+      const reference = { leaseId, token: readPositive("token", token) };
+      return json({ lock: leaseId, token: await inBatch(batch, () => leases.verify(holder, reference)) });
+    },
+    "PUT /v1/locks/:lock/value": (request) => {
+      const [holder, change] = [keyHolderOf(request), readById(request, "set")];
+      const { id, state } = inBatch(batch, () => leases.setValue(holder, change));
+      return json({ lock: id, version: state.version });
     },
     "GET /v1/lease": (request) => {
       const holder = keyHolderOf(request);
-      const selector = readRest("getLease", request.queryFields("token"), { key: holder.key });
-      return currentState(leases, leases.find(holder, selector));
+      const reference = readRest("getLease", request.queryFields("token"), { key: holder.key });
+      return stateResponse(leases.get(holder, reference));
     },
-    "DELETE /v1/lease": async (request) => {
-      const { lease } = await call(request, "releaseLease", () => releaseFields(request));
-      return json({ lock: lease.id });
-    },
-    "POST /v1/lease/cancel": async (request) => {
+    "DELETE /v1/lease": (request) => {
       const holder = keyHolderOf(request);
-      const selector = readRest("releaseLease", releaseFields(request), { key: holder.key });
-      return json({ lock: (await leases.cancel(holder, selector)).id });
+      const reference = readRest("releaseLease", releaseFields(request), { key: holder.key });
+      return json({ lock: inBatch(batch, () => leases.release(holder, reference)) });
     },
-    "POST /v1/lease/renew": (request) => change(request, "renewLease"),
-    "POST /v1/lease/attempt": (request) => change(request, "startAttempt"),
+    "POST /v1/lease/cancel": (request) => {
+      const holder = keyHolderOf(request);
+      const reference = readRest("releaseLease", releaseFields(request), { key: holder.key });
+      return json({ lock: inBatch(batch, () => leases.cancel(holder, reference)) });
+    },
+    "POST /v1/lease/renew": (request) => {
+      const holder = keyHolderOf(request);
+      const renewal = readRest("renewLease", request.bodyFields(), { key: holder.key });
+      return stateResponse(inBatch(batch, () => leases.renew(holder, renewal)));
+    },
+    "POST /v1/lease/attempt": (request) => {
+      const holder = keyHolderOf(request);
+      const attempt = readRest("startAttempt", request.bodyFields(), { key: holder.key });
+      return stateResponse(inBatch(batch, () => leases.startAttempt(holder, attempt)));
+    },
   };
 }
 
@@ -98,14 +92,16 @@ function releaseFields(request: HttpRequest): Fields {
   return { ...request.bodyFields(), ...request.queryFields("token", "version") };
 }
 
-/** Separates and validates the fields that the native operations on a session's locks do not have. */
-function splitPrecondition(
-  { version, token, ...fields }: Fields,
-): { readonly precondition: Precondition; readonly fields: Fields } {
-  return {
-    precondition: { version: readPositive("version", version), token: readPositive("token", token) },
-    fields,
-  };
+/** Validates a request about the lease in the path: a native operation's fields, and a precondition. */
+function readById<O extends "release" | "renew" | "convert" | "set">(
+  request: HttpRequest,
+  op: O,
+  readFields: (request: HttpRequest) => Fields = () => request.bodyFields(),
+): Checked<O> & Precondition & { readonly leaseId: string } {
+  const leaseId = leaseIdOf(request);
+  const { version, token, ...fields } = readFields(request);
+  const reference = { leaseId, version: readPositive("version", version), token: readPositive("token", token) };
+  return Object.assign(readRest(op, fields, { lock: 1 }), reference);
 }
 
 function readPositive(field: string, value: unknown): number | undefined {
@@ -125,47 +121,51 @@ function readKeyHeader({ headers }: HttpRequest, name: string): string | undefin
 }
 
 /** The key is passed in a header, because URLs end up in logs. */
-function keyHolderOf(request: HttpRequest): KeyHolder {
+export function keyHolderOf(request: HttpRequest): KeyHolder {
   const key = readKeyHeader(request, "Distrilock-Key");
   if (key === undefined) throw badRequest("Lease key required: pass it in the Distrilock-Key header.");
   return Object.assign(request.caller, { key });
 }
 
-/** Looks up the lease whose id is in the path. Throws a {@link Refusal}. */
-export function findById(request: HttpRequest, leases: Leases): Lease {
-  return leases.findById(keyHolderOf(request), leaseIdOf(request));
-}
-
-function leaseIdOf(request: HttpRequest): string {
+export function leaseIdOf(request: HttpRequest): string {
   const { lock: id = "" } = request.params;
   if (/\.\d+$/.test(id)) return id;
   const message = `Invalid lock id ${JSON.stringify(id)}: use the "lock" field of the acquire response.`;
   throw new Refusal({ code: "NOT_HELD", message });
 }
 
-function currentState(leases: Leases, lease: Lease): HttpResponse {
-  return stateResponse(leases, lease, leases.attemptOf(lease));
-}
-
-/** Responds to the holder of `attempt`. `expiresIn` must be right when the response is sent. */
+/** `expiresIn` must be right when the response is sent. */
 function stateResponse(
-  leases: Leases,
-  lease: Lease,
-  attempt: Attempt | undefined,
+  { id, session, state }: LeaseReport,
   grant?: { key: string; new: boolean; warning?: string | undefined },
 ): HttpResponse {
-  const state = Object.assign(
-    { lock: lease.id, session: lease.sessionId },
-    grant,
-    leases.describe(lease, attempt),
-  );
-  const { expiresIn } = state;
   const delayed = (ms: number) => {
-    const body = Object.assign(state, { expiresIn: Math.max(0, Math.floor(expiresIn - ms)) });
-    return grant ? json(body, 201, { location: `/v1/locks/${lease.id}` }) : json(body);
+    const expiresIn = Math.max(0, Math.floor(state.expiresIn - ms));
+    const body = Object.assign({ lock: id, session }, grant, state, { expiresIn });
+    return grant ? json(body, 201, { location: `/v1/locks/${id}` }) : json(body);
   };
   const { status, headers, body } = delayed(0);
   return { status, headers, body, delayed };
+}
+
+/** Awaits an operation, and cancels it if the client disconnects. */
+async function whileConnected<T>(
+  { signal }: HttpRequest,
+  { batch }: HttpContext,
+  pending: Pending<T>,
+): Promise<T> {
+  const cancel = () => batch(() => pending.cancel(refusalOfAbort(signal)));
+  if (signal.aborted) cancel();
+  signal.addEventListener("abort", cancel);
+  try {
+    return await pending.result;
+  } finally {
+    signal.removeEventListener("abort", cancel);
+  }
+}
+
+function pollConnection(): Promise<void> {
+  return new Promise((resolve) => setTimeout(resolve, 0));
 }
 
 /**
@@ -174,17 +174,18 @@ function stateResponse(
  */
 export async function acquireOverHttp(
   request: HttpRequest,
-  { dispatcher, leases }: HttpContext,
-  { command, client, ...keys }:
-    & RestAcquire
-    & Pick<Requester, "key" | "idempotencyKey" | "isKeyNew" | "isKeyGenerated">,
-): ReturnType<Leases["acquire"]> {
-  const { caller } = request;
+  context: HttpContext,
+  command: LeaseCommand,
+  { client, ...keys }: Omit<Requester, "access" | "pollConnection">,
+): Promise<Grant> {
+  const { leases, batch } = context;
+  const { access, signal, client: defaultClient } = request.caller;
+  if (signal.aborted) throw refusalOfAbort(signal);
   request.confirmWithinMs = Math.min(request.confirmWithinMs, WAIT_SLACK_MS);
-  const pollConnection = () => new Promise<void>((resolve) => setTimeout(resolve, 0));
-  const requester = Object.assign(caller, keys, { client: client ?? caller.client, pollConnection });
-  const grant = await dispatcher.acquireLease(requester, command);
-  request.onReplaced = () => leases.withdraw(grant.lease);
+  const requester = Object.assign(keys, { access, client: client ?? defaultClient, pollConnection });
+  const outcome = inBatch(batch, () => leases.acquire(requester, command));
+  const grant = "result" in outcome ? await whileConnected(request, context, outcome) : outcome;
+  request.onReplaced = () => batch(() => leases.withdraw(grant));
   if (keys.isKeyNew) request.onUndelivered = request.onReplaced;
   return grant;
 }
@@ -197,57 +198,32 @@ async function acquire(request: HttpRequest, context: HttpContext): Promise<Http
   if (typeof mustRenew !== "boolean") {
     throw badRequest(`Invalid field "mustRenew": ${formatValue(mustRenew)} is not a boolean.`);
   }
-  const params = readRestAcquire(fields, limits.httpWaitMsMax);
+  const { command, client } = readRestAcquire(fields, limits.httpWaitMsMax);
   // A retry must get the same key, although keys are not stored.
   const knownKey = givenKey ??
     (idempotencyKey && leases.derive("retry", request.access.subject, idempotencyKey));
   const key = knownKey ?? randomString(KEY_BYTES);
-  const keys = { key, idempotencyKey, isKeyNew: knownKey === undefined, isKeyGenerated: !givenKey };
-  const { lease, isNew, attempt } = await acquireOverHttp(request, context, Object.assign(keys, params));
-  if (mustRenew && isNew) await leases.requireRenewal(lease);
-  const grant = { key, new: isNew || givenKey === undefined, warning: waitWarning(fields.wait) };
-  return stateResponse(leases, lease, attempt, grant);
+  const grant = await acquireOverHttp(request, context, command, {
+    client,
+    key,
+    idempotencyKey,
+    isKeyNew: knownKey === undefined,
+    isKeyGenerated: !givenKey,
+    mustRenewAfterMs: mustRenew ? 0 : undefined,
+  });
+  const isNew = grant.isNew || givenKey === undefined;
+  return stateResponse(grant, { key, new: isNew, warning: waitWarning(fields.wait) });
 }
 
 /** Converts a lock. A pending conversion is cancelled if the client disconnects. */
-async function convert(
-  request: HttpRequest,
-  { limits, leases }: HttpContext,
-): Promise<HttpResponse> {
-  const { precondition, fields } = splitPrecondition(request.bodyFields());
-  const command = readRest("convert", fields, { lock: 1 });
+async function convert(request: HttpRequest, context: HttpContext): Promise<HttpResponse> {
+  const { limits, leases, batch } = context;
+  const [holder, command] = [keyHolderOf(request), readById(request, "convert")];
   const wait = readRestWait(command.wait, limits.httpWaitMsMax);
   request.confirmWithinMs = WAIT_SLACK_MS;
-  const held = findById(request, leases);
-  const { id, session, request: lock } = held;
-  leases.requireVersion(held, precondition, "convert");
-  const before = session.held(lock)?.entry.mode ?? "NL";
-  const converted = session.execute("converted", { ...command, lock, wait }, ({ mode, token, value }) => {
-    if (!covers(before, mode)) held.value = value;
-    return { lock: id, mode, token, value: held.value, version: leases.versionOf(held) };
-  });
-  const conversion = session.lastRequest;
-  const withdraw = () => session.cancel(conversion);
-  if (request.signal.aborted) withdraw();
-  request.signal.addEventListener("abort", withdraw);
-  try {
-    const result = await converted;
-    // After an error, the client would assume that the lock is still in its old mode [P-109].
-    request.confirmWithinMs = Infinity;
-    return json(result);
-  } catch (error) {
-    throw request.signal.reason instanceof Refusal ? request.signal.reason : error;
-  } finally {
-    request.signal.removeEventListener("abort", withdraw);
-  }
-}
-
-async function verify(request: HttpRequest, leases: Leases): Promise<HttpResponse> {
-  const lease = findById(request, leases);
-  const { token: known, ...fields } = request.bodyFields();
-  const command = readRest("verify", fields, { lock: lease.request });
-  leases.requireToken(lease, { token: readPositive("token", known) });
-  const attempt = leases.attemptOf(lease);
-  await lease.session.execute("verified", command);
-  return json({ lock: lease.id, token: leases.describe(lease, attempt).token });
+  const pending = inBatch(batch, () => leases.convert(holder, { ...command, wait }));
+  const converted = await whileConnected(request, context, pending);
+  // After an error, the client would assume that the lock is still in its old mode [P-109].
+  request.confirmWithinMs = Infinity;
+  return json({ lock: command.leaseId, ...converted });
 }

@@ -13,7 +13,7 @@ import type { Denial } from "../../auth/permissions.ts";
 import type { Limits } from "../../runtime/limits.ts";
 import { type Access, accessOf, type Authenticator } from "../../auth/access.ts";
 import { Refusal } from "../../runtime/refusal.ts";
-import type { LeaseCommand } from "../../session/leases.ts";
+import type { LeaseCommand } from "../../session/leases/leases.ts";
 import type { Caller, Forwarding } from "../../session/session.ts";
 import { RESPONSE_TIMEOUT_MS } from "../protocol_handler.ts";
 import { badRequest } from "./problem.ts";

@@ -15,7 +15,7 @@ import { type Check, describeChecks, isHealthy } from "../../observe/health.ts";
 import { STATISTICS_STEP_MS } from "../../observe/statistics.ts";
 import { EXPOSITION_TYPE } from "../../observe/metrics.ts";
 import { INTERNAL_ERROR, Refusal } from "../../runtime/refusal.ts";
-import { executeOnce } from "../../session/async_session.ts";
+import { executeOnce } from "../../session/single_request.ts";
 import type { Caller } from "../../session/session.ts";
 import type { Sessions } from "../../session/sessions.ts";
 import { ASSETS } from "../../web/assets.ts";

@@ -15,6 +15,7 @@ import type { Acquire, SessionId, SessionParams } from "../../lock/commands.ts";
 import type { LockRequest } from "../../lock/request.ts";
 import type { TableJournal } from "../../lock/table.ts";
 import { assert } from "../../runtime/assert.ts";
+import { ChurnMap } from "../../runtime/churn_map.ts";
 import type { Clock } from "../../runtime/clock.ts";
 import type { Task, Timers } from "../../runtime/deadlines.ts";
 import { getOrCreate } from "../../runtime/portable.ts";
@@ -103,7 +104,7 @@ type State =
 /** Tracks changes and writes them to the journal. */
 export class JournalWriter implements TableJournal {
   readonly #options: JournalWriterOptions;
-  readonly #sessions = new Map<SessionId, OwnSession>();
+  readonly #sessions = new ChurnMap<SessionId, OwnSession>();
   readonly #maps = new Map<MapName, JournaledMap<unknown>>();
   #changed: LockRequest[] = [];
   /** The changes to sessions and maps since the last commit. */
@@ -158,8 +159,9 @@ export class JournalWriter implements TableJournal {
       sinceMs: Math.round(epochMs + now),
       validForMs: graceMs === 0 ? validForMs : undefined,
     };
-    // Even an idle client resumes its session, so that a failover does not fail its requests.
-    const isSaved = graceMs > 0;
+    // Even an idle client resumes its session, so that a failover does not fail its requests. A lease key is
+    // saved only with its first lock, so that a refused request writes nothing.
+    const isSaved = graceMs > 0 && !isConnectionless;
     this.#sessions.set(id, { saved, isSaved, endedId: 0 });
     if (isSaved) this.#records.push([id, null, saved]);
   }

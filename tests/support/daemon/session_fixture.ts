@@ -17,7 +17,7 @@ import { NameClasses } from "../../../server/observe/name_classes.ts";
 import { Timers } from "../../../server/runtime/deadlines.ts";
 import { SILENT_LOG } from "../../../server/runtime/log.ts";
 import { Administration } from "../../../server/session/administration.ts";
-import { Leases } from "../../../server/session/leases.ts";
+import { Leases } from "../../../server/session/leases/leases.ts";
 import type { Command, Session, SessionEffect, SessionListener } from "../../../server/session/session.ts";
 import { type OpenOptions, Sessions, type SessionsOptions } from "../../../server/session/sessions.ts";
 import { type Persistence, Store } from "../../../server/store/store.ts";
@@ -82,7 +82,6 @@ export class SessionFixture implements Disposable {
     this.leases = new Leases({ ...context, keySecret: new Uint8Array(32).fill(7) });
     this.dispatcher = new Dispatcher({
       ...context,
-      leases: this.leases,
       jobs: new Jobs({ ...context, timers: this.timers, log: SILENT_LOG }),
       administration: new Administration({
         ...context,

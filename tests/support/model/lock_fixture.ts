@@ -109,7 +109,9 @@ export class LockFixture {
   countAccesses(work: () => void): number {
     let accesses = 0;
     for (const { requests, conversions } of this.table.sessions.values()) {
-      for (const one of [...requests.values().flatMap(({ entries }) => entries), ...conversions.values()]) {
+      for (
+        const one of [...[...requests.values()].flatMap(({ entries }) => entries), ...conversions.values()]
+      ) {
         for (const [key, value] of Object.entries(one)) {
           if (key === "mode" || key === "resource") {
             Object.defineProperty(one, key, { get: () => (accesses++, value) });

@@ -11,11 +11,11 @@ const IDLE_MS = 4_000;
 function timeLeftAfterDisconnect({ isLocal }: Pick<Channel, "isLocal">): number {
   using fixture = new SessionFixture();
   const channel = { isLocal, peer: "test", transport: "tcp", admit() {}, send() {} } as unknown as Channel;
-  const { sessions, dispatcher, leases } = fixture;
+  const { sessions, leases } = fixture;
   const server = { name: "test", version: "1" };
   const limits = { frameBytesMax: 1_000, locksPerSessionMax: 1 };
   const handler = new NativeHandler(
-    { sessions, dispatcher, leases, server, limits, heartbeatMs: 0 },
+    { sessions, leases, server, limits, heartbeatMs: 0 },
     channel,
   );
   handler.receive(JSON.stringify({ id: 1, op: "hello", version: 1, grace: GRACE_MS }));

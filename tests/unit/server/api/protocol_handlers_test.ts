@@ -269,7 +269,7 @@ Deno.test("[L-11] original protocol: a draining server reports DRAINING and clos
 /**
  * Connects a native handler to the fixture. Returns a function that sends a request and returns its response.
  */
-function connectNative({ sessions, dispatcher, leases }: SessionFixture) {
+function connectNative({ sessions, leases }: SessionFixture) {
   let lastFrame = "null";
   const channel: Channel = {
     transport: "tcp",
@@ -283,7 +283,6 @@ function connectNative({ sessions, dispatcher, leases }: SessionFixture) {
   };
   const handler = new NativeHandler({
     sessions,
-    dispatcher,
     leases,
     server: { name: "test", version: "0" },
     limits: { frameBytesMax: 1_000, locksPerSessionMax: 1 },

@@ -7,8 +7,7 @@ import type { HistoryStorage } from "../../../../server/history/entries.ts";
 import { SYSTEM_CLOCK } from "../../../../server/runtime/clock.ts";
 import { SILENT_LOG } from "../../../../server/runtime/log.ts";
 import { Service } from "../../../../server/service.ts";
-import { Leases } from "../../../../server/session/leases.ts";
-import { Sessions } from "../../../../server/session/sessions.ts";
+import { LeaseRegistry } from "../../../../server/session/leases/registry.ts";
 import { LINK } from "../../../../server/store/election.ts";
 import { KvFault } from "../../../../server/store/kv/driver.ts";
 import { Terms } from "../../../../server/store/kv/terms.ts";
@@ -103,27 +102,24 @@ Deno.test("[I-23] leases are taken over in slices, and expire only once all of t
   await using client = await connect(first.url);
   await Promise.all(Array.from({ length: 2_100 }, (_, index) => client.lease(`${index}`, { ttl: "10m" })));
   await first.rest.acquire({ name: "report", ttl: 2_000 });
-  const [{ finishRestore }, { restore }] = [Sessions.prototype, Leases.prototype];
+  const { restore } = LeaseRegistry.prototype;
   const { open } = Service;
   cluster.defer(() => {
     Service.open = open;
-    Sessions.prototype.finishRestore = finishRestore;
-    Leases.prototype.restore = restore;
+    LeaseRegistry.prototype.restore = restore;
   });
   let table: Store["table"] | undefined;
-  Sessions.prototype.finishRestore = function () {
-    table = this.store.table;
-    finishRestore.call(this);
-  };
   // On NFS, a worker may report its work at any time.
   let wake = () => {};
   Service.open = (context, openStore, signal) =>
-    open.call(Service, context, (parts) => {
+    open.call(Service, context, async (parts) => {
       wake = parts.wake;
-      return openStore(parts);
+      const opened = await openStore(parts);
+      table = opened.store.table;
+      return opened;
     }, signal);
   let countAfterPause: number | undefined;
-  Leases.prototype.restore = function (pause) {
+  LeaseRegistry.prototype.restore = function (pause) {
     return restore.call(this, async () => {
       if (countAfterPause === undefined) await sleep(2_500);
       wake();

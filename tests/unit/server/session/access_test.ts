@@ -335,15 +335,14 @@ Deno.test("[P-84] key rotation closes an event stream, which cannot reauthentica
   using fixture = new SessionFixture();
   const access = new PartialAccess("alice", "acquire:*");
   const stream = fixture.connect({ access, transport: "http" });
-  const holder = fixture.connect({ access, transport: "http" });
-  holder.acquire("x");
+  fixture.leases.acquire({ access, key: "key" }, { op: "acquire", names: ["x"], mode: "EX", ttl: 1_000 });
 
   access.ended = "the key was revoked";
   access.isReplaced = true;
   fixture.sessions.terminateRevoked();
 
   equal(stream.session.state, "ended");
-  equal(holder.session.state, "open");
+  equal(fixture.table.lockCount, 1);
 });
 
 Deno.test("[P-84] a session is terminated automatically when its key expires", () => {

@@ -1,5 +1,5 @@
 import { deepEqual, equal } from "node:assert/strict";
-import { IdempotencyKeys, RETENTION_MS } from "../../../../server/session/idempotency_keys.ts";
+import { IdempotencyKeys, RETENTION_MS } from "../../../../server/session/leases/idempotency_keys.ts";
 
 Deno.test("[H-9] IdempotencyKeys finds active and recently ended keys", () => {
   const keys = new IdempotencyKeys({ endedMax: 10 });

@@ -1,10 +1,15 @@
 // Lease races that cannot be triggered reliably over a socket, keys and idempotent retries. The clock is
-// manual, and abort signals simulate disconnects.
+// manual, and cancellations simulate disconnects.
 import { doesNotMatch, equal, match, notEqual, rejects, throws } from "node:assert/strict";
 import { inspect } from "node:util";
 import { OPEN_ACCESS } from "../../../../server/auth/access.ts";
-import { RETENTION_MS } from "../../../../server/session/idempotency_keys.ts";
-import { type Lease, type LeaseCommand, Leases, type Requester } from "../../../../server/session/leases.ts";
+import { RETENTION_MS } from "../../../../server/session/leases/idempotency_keys.ts";
+import {
+  type Grant,
+  type LeaseCommand,
+  Leases,
+  type Requester,
+} from "../../../../server/session/leases/leases.ts";
 import { eventually, within } from "../../../support/eventually.ts";
 import { refusedAs } from "../../../support/refusals.ts";
 import { countCalls } from "../../../support/count_calls.ts";
@@ -16,27 +21,36 @@ const RETRYABLE = { idempotencyKey: "one call" };
 
 class LeaseFixture extends SessionFixture {
   createLeases(keySecret: Uint8Array): Leases {
-    const limits = { idempotencyKeysMax: 10 };
+    const limits = { idempotencyKeysMax: 10, graceMsMax: 60_000 };
     return new Leases({ sessions: this.sessions, batch: (work) => work(), keySecret, limits });
   }
 
   /** Requests an exclusive lease on `x` as a client that the test can disconnect. */
   request(options: Partial<Requester & LeaseCommand> = {}) {
-    const { ttl = 30_000, wait = 60_000, atLeast, labels, ...requester } = options;
-    const connection = new AbortController();
+    const { names = ["x"], ttl = 30_000, wait = 60_000, atLeast, labels, ...requester } = options;
     const pollConnection = () => new Promise<void>((resolve) => setTimeout(resolve, 0));
-    const grant = this.leases.acquire(
-      { op: "acquire", names: ["x"], mode: "EX", wait, ttl, atLeast, labels },
-      { ...HOLDER, signal: connection.signal, pollConnection, ...requester },
-    );
+    let disconnect = () => {};
+    const grant = Promise.try(() => {
+      const outcome = this.leases.acquire(
+        { ...HOLDER, pollConnection, ...requester },
+        { op: "acquire", names, mode: "EX", wait, ttl, atLeast, labels },
+      );
+      if (!("result" in outcome)) return outcome;
+      disconnect = () => outcome.cancel();
+      return outcome.result;
+    });
     // A test may never await a request that fails.
     grant.catch(() => {});
-    return { grant, disconnect: () => connection.abort() };
+    return { grant, disconnect };
   }
 
   /** Like {@link request}, for a client that stays connected. */
-  async acquire(options?: Partial<Requester & LeaseCommand>): Promise<Lease> {
-    return (await this.request(options).grant).lease;
+  acquire(options?: Partial<Requester & LeaseCommand>): Promise<Grant> {
+    return this.request(options).grant;
+  }
+
+  release({ id }: Grant): void {
+    this.leases.release(HOLDER, { leaseId: id });
   }
 
   /** Locks `x` in another session, until that releases the lock and ends. */
@@ -52,12 +66,9 @@ class LeaseFixture extends SessionFixture {
   }
 
   /** Asserts that no lock, waiter or session remains. */
-  async checkEmpty(): Promise<void> {
-    // Sessions end in a microtask after their last lock.
-    await Promise.resolve();
-    await Promise.resolve();
-    this.check();
-    equal(this.leases.size, 0);
+  checkEmpty(): void {
+    // The record of a key may outlive its last lease until the next timer.
+    this.pass(0);
     equal(this.sessions.size, 0);
     equal(this.table.lockCount, 0);
     equal(this.table.waiterCount, 0);
@@ -79,7 +90,7 @@ Deno.test("[H-7] a lease is released if its client disconnects as it is granted"
   request.disconnect();
 
   await rejects(request.grant, refusedAs("CANCELLED"));
-  await fixture.checkEmpty();
+  fixture.checkEmpty();
 });
 
 Deno.test("[H-7] a lease is released if its client disconnects between the grant and the response", async () => {
@@ -91,13 +102,7 @@ Deno.test("[H-7] a lease is released if its client disconnects between the grant
   beforeResponse(request.disconnect);
 
   await rejects(request.grant, refusedAs("CANCELLED"));
-  await fixture.checkEmpty();
-});
-
-Deno.test("[H-7] a client that has already disconnected gets no lease", async () => {
-  using fixture = new LeaseFixture();
-  await rejects(fixture.acquire({ signal: AbortSignal.abort() }), refusedAs("CANCELLED"));
-  await fixture.checkEmpty();
+  fixture.checkEmpty();
 });
 
 Deno.test("[H-7] an undelivered grant is released", async () => {
@@ -106,7 +111,7 @@ Deno.test("[H-7] an undelivered grant is released", async () => {
 
   fixture.leases.withdraw(lease);
 
-  await fixture.checkEmpty();
+  fixture.checkEmpty();
 });
 
 Deno.test("[H-9] a withdrawn response does not release a lease that another response has reported", async () => {
@@ -116,7 +121,7 @@ Deno.test("[H-9] a withdrawn response does not release a lease that another resp
 
   fixture.leases.withdraw(undelivered);
 
-  equal(fixture.leases.find(HOLDER, {}), reported);
+  equal(fixture.leases.get(HOLDER, {}).id, reported.id);
 });
 
 for (const atLeast of [undefined, 10_000]) {
@@ -134,8 +139,8 @@ for (const atLeast of [undefined, 10_000]) {
     const retried = await within("the retry is granted", fixture.acquire(options));
 
     // Once a response has been sent, the client may be relying on the lock.
-    await rejects(fixture.acquire({ ...options, signal: AbortSignal.abort() }), refusedAs("CANCELLED"));
-    equal(await fixture.acquire(options), retried);
+    fixture.leases.withdraw(await fixture.acquire(options));
+    equal((await fixture.acquire(options)).id, retried.id);
   });
 }
 
@@ -145,7 +150,7 @@ Deno.test("[H-9] [H-52] a retry from another host with reordered labels and a sh
   const retry = { ...RETRYABLE, client: { host: "192.0.2.2" }, wait: 400, labels: { b: "2", a: "1" } };
   const lease = await fixture.acquire(original);
 
-  equal(await fixture.acquire(retry), lease);
+  equal((await fixture.acquire(retry)).id, lease.id);
   await rejects(fixture.acquire({ ...original, labels: { a: "2", b: "1" } }), refusedAs("BAD_REQUEST"));
 });
 
@@ -182,10 +187,10 @@ Deno.test("[H-9] a wait continues while any of its retries is connected", async 
   equal(fixture.table.waiterCount, 1);
 
   blocker.release();
-  const { lease } = await connected.grant;
-  equal(fixture.leases.size, 1);
-  await fixture.leases.release(lease);
-  await fixture.checkEmpty();
+  const lease = await connected.grant;
+  equal(fixture.table.lockCount, 1);
+  fixture.release(lease);
+  fixture.checkEmpty();
 });
 
 Deno.test("[H-9] immediate retries of an abandoned wait share one new wait", async () => {
@@ -202,9 +207,9 @@ Deno.test("[H-9] immediate retries of an abandoned wait share one new wait", asy
 
   blocker.release();
   const lease = await firstRetry;
-  equal(await secondRetry, lease);
-  await fixture.leases.release(lease);
-  await fixture.checkEmpty();
+  equal((await secondRetry).id, lease.id);
+  fixture.release(lease);
+  fixture.checkEmpty();
 });
 
 Deno.test("[H-9] idempotency keys are scoped to their subject", async () => {
@@ -220,8 +225,7 @@ Deno.test("[H-9] an idempotency key is remembered for the retention period after
   const options = { ...RETRYABLE, ttl: 1_000 };
   const expired = await fixture.acquire(options);
   fixture.pass(1_000);
-  equal(fixture.leases.size, 0);
-  await Promise.resolve();
+  equal(fixture.table.lockCount, 0);
 
   fixture.pass(RETENTION_MS - 1);
   await rejects(fixture.acquire(options), refusedAs("NOT_HELD"));
@@ -229,49 +233,49 @@ Deno.test("[H-9] an idempotency key is remembered for the retention period after
   const later = await fixture.acquire(options);
 
   notEqual(later.id, expired.id);
-  await fixture.leases.release(later);
-  await fixture.checkEmpty();
+  fixture.release(later);
+  fixture.checkEmpty();
 });
 
 Deno.test("[H-6] an expired lease closes its session", async () => {
   using fixture = new LeaseFixture();
   const lease = await fixture.acquire({ ttl: 1_000 });
-  equal(fixture.leases.findById(HOLDER, lease.id), lease);
+  equal(fixture.leases.get(HOLDER, { leaseId: lease.id }).id, lease.id);
   fixture.pass(999);
-  equal(fixture.leases.findById(HOLDER, lease.id), lease);
+  equal(fixture.leases.get(HOLDER, { leaseId: lease.id }).id, lease.id);
 
   fixture.pass(1);
 
-  throws(() => fixture.leases.findById(HOLDER, lease.id), refusedAs("NOT_HELD"));
-  await fixture.checkEmpty();
+  throws(() => fixture.leases.get(HOLDER, { leaseId: lease.id }), refusedAs("NOT_HELD"));
+  fixture.checkEmpty();
 });
 
 Deno.test("[H-6] a request fails with NOT_HELD if its lease is released first", async () => {
   using fixture = new LeaseFixture();
   const lease = await fixture.acquire();
-  await fixture.leases.release(lease);
-  await fixture.checkEmpty();
+  fixture.release(lease);
+  fixture.checkEmpty();
 
-  await rejects(fixture.leases.renew(lease, {}), refusedAs("NOT_HELD"));
+  throws(() => fixture.leases.renew(HOLDER, { leaseId: lease.id }), refusedAs("NOT_HELD"));
 });
 
 Deno.test("[H-8] a wrong key and an unknown lease id get different errors", async () => {
   using fixture = new LeaseFixture();
-  const { id, sessionId, request } = await fixture.acquire();
+  const { id, session: sessionId, request } = await fixture.acquire();
 
-  throws(() => fixture.leases.findById({ ...HOLDER, key: "wrong" }, id), refusedAs("DENIED"));
-  throws(() => fixture.leases.findById(HOLDER, `other.${request}`), refusedAs("NOT_HELD"));
-  throws(() => fixture.leases.findById(HOLDER, `${sessionId}.${request + 1}`), refusedAs("NOT_HELD"));
+  throws(() => fixture.leases.get({ ...HOLDER, key: "wrong" }, { leaseId: id }), refusedAs("DENIED"));
+  throws(() => fixture.leases.get(HOLDER, { leaseId: `other.${request}` }), refusedAs("NOT_HELD"));
+  throws(() => fixture.leases.get(HOLDER, { leaseId: `${sessionId}.${request + 1}` }), refusedAs("NOT_HELD"));
 });
 
 Deno.test("[H-8] a lease that is still awaited cannot be found", async () => {
   using fixture = new LeaseFixture();
   fixture.block();
   const request = fixture.request();
-  const awaited = fixture.leases.lookUp(HOLDER, "x")!;
+  const { request: { session, id } } = [...fixture.table.resources.get("x")!.queue!.inOrder()][0]!;
 
-  throws(() => fixture.leases.findById(HOLDER, awaited.id), refusedAs("NOT_HELD"));
-  throws(() => fixture.leases.find(HOLDER, { name: "x" }), refusedAs("NOT_HELD"));
+  throws(() => fixture.leases.get(HOLDER, { leaseId: `${session.id}.${id}` }), refusedAs("NOT_HELD"));
+  throws(() => fixture.leases.get(HOLDER, { name: "x" }), refusedAs("NOT_HELD"));
   request.disconnect();
   await rejects(request.grant, refusedAs("CANCELLED"));
 });
@@ -282,10 +286,10 @@ Deno.test("[H-15] an acquire fails with DRAINING if its session is closed right 
   const request = fixture.request();
 
   blocker.release();
-  fixture.sessions.drain.disconnect("all");
+  fixture.sessions.drain.disconnect();
 
   await rejects(request.grant, refusedAs("DRAINING"));
-  await fixture.checkEmpty();
+  fixture.checkEmpty();
 });
 
 Deno.test("[H-15] a saved lease can be released during a drain, and is not granted to waiters", async () => {
@@ -295,11 +299,11 @@ Deno.test("[H-15] a saved lease can be released during a drain, and is not grant
   const wait = fixture.request({ key: "other" });
   await eventually("the request is queued", () => fixture.table.waiterCount === 1);
 
-  fixture.sessions.drain.disconnect("connected");
+  fixture.sessions.drain.disconnect();
 
   await rejects(wait.grant, refusedAs("DRAINING"));
-  await fixture.leases.release(fixture.leases.findById(HOLDER, id));
-  await fixture.checkEmpty();
+  fixture.leases.release(HOLDER, { leaseId: id });
+  fixture.checkEmpty();
 });
 
 Deno.test("[H-6] expiresIn is the remaining TTL, rounded down", async () => {
@@ -308,7 +312,7 @@ Deno.test("[H-6] expiresIn is the remaining TTL, rounded down", async () => {
 
   fixture.pass(1_000.5);
 
-  equal(fixture.leases.describe(lease, undefined).expiresIn, 28_999);
+  equal(fixture.leases.get(HOLDER, { leaseId: lease.id }).state.expiresIn, 28_999);
 });
 
 Deno.test("[H-8] derived keys depend on the secret and on every part, and do not reveal the secret", () => {
@@ -328,7 +332,7 @@ Deno.test("[H-8] derived keys depend on the secret and on every part, and do not
 Deno.test("[I-22] a lease that a request has found by its id is not withdrawn", async () => {
   using fixture = new LeaseFixture();
   const lease = await fixture.acquire();
-  fixture.leases.findById(HOLDER, lease.id);
+  fixture.leases.get(HOLDER, { leaseId: lease.id });
 
   fixture.leases.withdraw(lease);
 
@@ -337,12 +341,12 @@ Deno.test("[I-22] a lease that a request has found by its id is not withdrawn", 
 
 Deno.test("[I-22] [P-113] a lease that a second caller has seen keeps its whole TTL after a long wait", async () => {
   using fixture = new LeaseFixture();
-  const lease = await fixture.acquire({ ttl: 600_000 });
-  const promised = fixture.leases.describe(fixture.leases.find(HOLDER, { name: "x" }), undefined);
+  const blocker = fixture.block();
+  const request = fixture.request({ ttl: 600_000, mustRenewAfterMs: 0 });
+  blocker.release();
+  const promised = fixture.leases.get(HOLDER, { name: "x" });
 
-  await fixture.leases.requireRenewal(lease);
-
-  equal(fixture.leases.describe(lease, undefined).expires, promised.expires);
+  equal((await request.grant).state.expires, promised.state.expires);
 });
 
 Deno.test("[I-22] [H-7] a lease that a second caller has seen survives the disconnect of its acquire", async () => {
@@ -350,7 +354,7 @@ Deno.test("[I-22] [H-7] a lease that a second caller has seen survives the disco
   const blocker = fixture.block();
   const request = fixture.request();
   blocker.release();
-  fixture.leases.find(HOLDER, { name: "x" });
+  fixture.leases.get(HOLDER, { name: "x" });
 
   request.disconnect();
 
@@ -360,15 +364,13 @@ Deno.test("[I-22] [H-7] a lease that a second caller has seen survives the disco
 
 Deno.test("a key's lease is found without visiting its other leases", async () => {
   using fixture = new LeaseFixture();
-  const requester = { ...HOLDER, signal: new AbortController().signal };
-  const acquire = (name: string) =>
-    fixture.leases.acquire({ op: "acquire", names: [name], mode: "EX", ttl: 30_000 }, requester);
+  const acquire = (name: string) => fixture.acquire({ names: [name] });
   for (let index = 0; index < 100; index++) await acquire(`n${index}`);
   const calls = await countCalls(Array.prototype, "includes", async () => {
-    const { lease, isNew } = await acquire("n99");
-    equal(isNew, false);
-    equal(fixture.leases.find(HOLDER, { name: "n99" }), lease);
-    await fixture.leases.release(lease);
+    const lease = await acquire("n99");
+    equal(lease.isNew, false);
+    equal(fixture.leases.get(HOLDER, { name: "n99" }).id, lease.id);
+    fixture.release(lease);
     equal((await acquire("n99")).isNew, true);
   });
   equal(calls < 30, true, `${calls} comparisons`);
@@ -379,7 +381,7 @@ Deno.test("subjects and keys that have the same concatenation do not share a lea
   const as = (subject: string) => ({ ...OPEN_ACCESS, subject });
   await fixture.acquire({ access: as("ab"), key: "c" });
   throws(
-    () => fixture.leases.find({ access: as("a"), key: "bc" }, { name: "x" }),
+    () => fixture.leases.get({ access: as("a"), key: "bc" }, { name: "x" }),
     /is not held with this key/,
   );
 });

@@ -3,6 +3,7 @@
  *
  * @module
  */
+import { ChurnMap } from "../../../../server/runtime/churn_map.ts";
 import { Timers } from "../../../../server/runtime/deadlines.ts";
 import fc from "fast-check";
 import { deepEqual, equal } from "node:assert/strict";
@@ -36,7 +37,7 @@ class Fixture {
       mayRead: (session, name) => (this.accesses.get(session) ?? OPEN_ACCESS).allows("read", name),
       clock: { now: () => 0, wallMs: () => 0 },
       table: {
-        sessions: new Map(),
+        sessions: new ChurnMap(),
         lockOf: () => undefined,
         resendYieldNotices() {},
         watch: (watcher) => this.tableCalls.push(watcher ? "start" : "stop"),

@@ -3,9 +3,9 @@
  *
  * @module
  */
-import { assert } from "../runtime/assert.ts";
-import { forEachInSlices } from "../runtime/slices.ts";
-import { find } from "../runtime/portable.ts";
+import { assert } from "../../runtime/assert.ts";
+import { forEachInSlices } from "../../runtime/slices.ts";
+import { find } from "../../runtime/portable.ts";
 
 /** How long an idempotency key is remembered after its lock is released or lost. */
 export const RETENTION_MS = 600_000;

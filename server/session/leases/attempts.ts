@@ -9,8 +9,8 @@
  * @module
  */
 import { createHash } from "node:crypto";
-import type { Attempt } from "../lock/commands.ts";
-import { Refusal, refuse } from "../runtime/refusal.ts";
+import type { Attempt } from "../../lock/commands.ts";
+import { Refusal, refuse } from "../../runtime/refusal.ts";
 
 /** How many calls one number can have. Each renewal journals their digests again. */
 const CALLS_MAX = 256;
