@@ -39,19 +39,20 @@ func (c *Client) AcquireLease(ctx context.Context, name string, ttl time.Duratio
 	if err := c.checkNesting(ctx, name, o); err != nil {
 		return nil, err
 	}
-	keys := leaseFields{Key: randomKey(), KeyGenerated: o.key == nil, IdempotencyKey: randomKey(), Attempt: o.attempt}
+	keys := leaseFields{Key: randomKey(), KeyGenerated: o.key == nil, Attempt: o.attempt}
 	if o.attempt != nil {
 		keys.AttemptID = randomKey()
 	}
 	if o.key != nil {
-		keys.Key, keys.OnlyNew = *o.key, o.onlyNew
+		// The idempotency key tells this call's retries from other users of the key. A generated key has none.
+		keys.Key, keys.IdempotencyKey, keys.OnlyNew = *o.key, randomKey(), o.onlyNew
 	}
 	ctx, cancel := o.limit(ctx)
 	defer cancel()
 	var l *Lease
 	err = c.withSession(ctx, o, func(s *session) error {
 		l, err = s.acquireLease(ctx, req, &keys)
-		if errors.Is(err, ErrLost) { // The next request is for another grant.
+		if errors.Is(err, ErrLost) && !keys.KeyGenerated { // The next request is for another grant.
 			keys.IdempotencyKey = randomKey()
 		}
 		return s.explainDeadline(err, o.names(name))
@@ -83,6 +84,7 @@ func (s *session) acquireLease(ctx context.Context, req request, keys *leaseFiel
 		return nil, err
 	}
 	l := s.client.newLease(req.Key, m, c.sent)
+	l.isNew = l.isNew || req.KeyGenerated // Only a retry of this call can have found the lease.
 
 	// After a wait, the time of the grant is unknown, and the server may require a renewal [P-113].
 	if l.Remaining() < m.TTL.duration()/100*85 {
@@ -95,7 +97,7 @@ func (s *session) acquireLease(ctx context.Context, req request, keys *leaseFiel
 			defer s.mu.Unlock()
 			discardLocked(m, nil)
 			if keys.KeyGenerated { // The next request must not find the lease that is about to be released.
-				keys.Key, keys.IdempotencyKey = randomKey(), randomKey()
+				keys.Key = randomKey()
 			} else if keys.OnlyNew {
 				keys.IdempotencyKey = randomKey()
 			}

@@ -100,12 +100,13 @@ export class KeyAuthenticator implements Authenticator {
   }
 
   authenticate(presented: string | undefined, peer?: string): Access {
+    const presentedKey = presented === undefined ? ANONYMOUS_KEY : this.#blind(accessKeyDigest(presented));
     // Quotes are ignored here instead of in each client, because they can also be part of a chosen key.
-    const isListed = presented === undefined || this.#entries.has(this.#blind(accessKeyDigest(presented)));
-    const accessKey = isListed ? presented : withoutQuotes(presented);
+    const unquoted = presented === undefined || this.#entries.has(presentedKey) ? undefined : withoutQuotes(presented);
+    const accessKey = unquoted ?? presented;
     // A short key is probably a guessable password, so reject it even if its digest is in the file.
     const isPlausible = accessKey === undefined || accessKey.length >= ACCESS_KEY_BYTES_MIN;
-    const key = accessKey === undefined ? ANONYMOUS_KEY : this.#blind(accessKeyDigest(accessKey));
+    const key = unquoted === undefined ? presentedKey : this.#blind(accessKeyDigest(unquoted));
     const entry = this.#find(key);
     if (entry && isPlausible) {
       const { subject } = entry;

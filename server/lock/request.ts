@@ -56,13 +56,15 @@ export class QueueEntry {
 
 const NO_ENTRIES: readonly QueueEntry[] = [];
 
-/** One acquire. Only code in `server/lock` may modify its fields. */
+/** One acquire. Only code in `server/lock` may modify its fields, except those of the journal and the lease. */
 export class LockRequest implements Timed {
   state: RequestState = "waiting";
   /** Whether the request has been written to the journal. */
   isSaved = false;
   /** Whether the request has changed since the journal's last commit. */
   isDirty = false;
+  /** For a lease, what `LeaseRegistry` knows about it. A field is much cheaper than a large `Map`. */
+  lease: object | undefined = undefined;
   /** A search hint: the index of the entry that was blocked at the last check. */
   blockedAt = 0;
   /** One entry per name, sorted. A semaphore request has one while it waits, and then one per slot taken. */
@@ -260,6 +262,8 @@ export class SessionLocks {
   names = 0;
   /** The highest acquire id so far. Any id up to this one that is not in `requests` counts as finished. */
   highestId = 0;
+  /** What the journal's writer knows about the session. Undefined if nothing of it is recorded. */
+  journaled: object | undefined = undefined;
   /** Whether this is the session of a lock that only remains for its minimum hold. */
   readonly isKept: boolean;
   /** The id that clients see. For a kept lock it is that of its former holder. */
@@ -294,6 +298,11 @@ export class SessionLocks {
     this.subject = subject;
     this.account = account;
     this.isConnectionless = isConnectionless;
+  }
+
+  /** Whether it belongs to the key of a lease. A reservation is connectionless too, but has no key. */
+  get isLeaseKey(): boolean {
+    return this.isConnectionless && !this.isKept;
   }
 
   /** Pending conversions, by id. */

@@ -99,14 +99,9 @@ export interface LockTableOptions {
 
 /** Receives every change that the next daemon needs in order to restore the table. */
 export interface TableJournal {
-  openSession(
-    id: SessionId,
-    client: ClientProfile | undefined,
-    params: Partial<SessionParams>,
-    now: number,
-  ): void;
+  openSession(session: SessionLocks, params: Partial<SessionParams>): void;
   /** Also covers the session's locks and waits. */
-  endSession(id: SessionId): void;
+  endSession(session: SessionLocks): void;
   /** A request was queued, granted, modified or removed. */
   change(request: LockRequest): void;
 }
@@ -255,7 +250,7 @@ export class LockTable {
     params: Partial<SessionParams> = {},
   ): SessionLocks {
     const session = this.restoreSession(id, client, now, params);
-    this.#journal?.openSession(id, client, params, now);
+    this.#journal?.openSession(session, params);
     return session;
   }
 
@@ -280,7 +275,7 @@ export class LockTable {
     const session = this.sessions.get(id);
     if (!session) return;
     this.sessions.delete(id);
-    this.#journal?.endSession(id);
+    this.#journal?.endSession(session);
     const requests = [...session.requests.values()];
     const touched = resourcesOfAll(requests);
     // All requests end before any name is re-evaluated, or the session's own waiter could be granted.

@@ -14,8 +14,8 @@ const SORTED_MAX = 512;
 const PIVOT_SAMPLES = 32;
 /** No range grows beyond this, so it bounds the work of one step. */
 const RANGE_MAX = 16_384;
-/** How many keys are checked for deleted ones, for each change to the collection. */
-const SWEPT_PER_CHANGE = 2;
+/** How many keys are checked for deleted ones, for each deletion. */
+const SWEPT_PER_DELETION = 4;
 
 /** The unsorted keys from `start` up to the start of the next range. Some may be deleted or repeated. */
 interface Range {
@@ -41,9 +41,11 @@ export interface KeyQuery {
 export class SortedKeys {
   readonly #collection: Collection;
   #ranges: Range[] | undefined;
-  /** The range from which deleted keys are removed next, once the changes have paid for it. */
+  /** The range from which deleted keys are removed next, once the deletions have paid for it. */
   #sweptIndex = 0;
   #sweepCredit = 0;
+  /** Until a key is deleted, as during a restore, no key needs to be looked up. */
+  #hasDeleted = false;
 
   static of(keyed: ReadonlySet<string> | ReadonlyMap<string, unknown>): SortedKeys {
     return new SortedKeys({
@@ -64,15 +66,16 @@ export class SortedKeys {
     const index = indexOfRange(ranges, key);
     const range = ranges[index]!;
     if (range.keys.push(key) > RANGE_MAX) {
-      this.#removeDeleted(range);
+      if (this.#hasDeleted) this.#removeDeleted(range);
       if (range.keys.length > RANGE_MAX / 2) ranges.splice(index, 1, ...partition(range, range.keys));
     }
-    this.#sweep(ranges);
   }
 
   /** Must be called after every deletion, so that deleted keys are freed. */
   deleted(): void {
-    if (this.#ranges) this.#sweep(this.#ranges);
+    if (!this.#ranges) return;
+    this.#hasDeleted = true;
+    this.#sweep(this.#ranges);
   }
 
   /** Returns the first `count` distinct keys that match, ordered by code unit. */
@@ -106,7 +109,7 @@ export class SortedKeys {
   /** Visits the ranges in turn. After a whole round, a small collection is no longer followed. */
   #sweep(ranges: Range[]): void {
     const range = ranges[this.#sweptIndex]!;
-    this.#sweepCredit += SWEPT_PER_CHANGE;
+    this.#sweepCredit += SWEPT_PER_DELETION;
     if (this.#sweepCredit < range.keys.length) return;
     this.#sweepCredit = 0;
     this.#removeDeleted(range);

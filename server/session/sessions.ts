@@ -284,7 +284,7 @@ export class Sessions {
     session.access = access;
     session.listener = listener;
     session.transport = transport;
-    this.store.updateSession(session.id, session);
+    this.store.updateSession(session.locks, session);
     this.watches.onResume(session.id, this.clock.now());
     before?.disconnect("the session was resumed by another connection");
     return session;
@@ -399,7 +399,7 @@ export class Sessions {
     this.#detached.add(session);
     this.#quotas.forceAdd(session.account);
     this.#evictionOrder.add(session);
-    this.store.updateSession(session.id, session);
+    this.store.updateSession(session.locks, session);
   }
 
   #onGracePeriodOver(session: Session, now: number): void {

@@ -25,7 +25,6 @@ import type {
   SessionId,
   SessionParams,
 } from "../lock/commands.ts";
-import { isKeptSession } from "../lock/minimum_hold.ts";
 import { union } from "../lock/mode.ts";
 import type { QueueEntry, SessionLocks } from "../lock/request.ts";
 import { explain, listNames, type ListQuery, nameState, pathHolders } from "../lock/queries.ts";
@@ -143,6 +142,7 @@ export class Store implements Admitter {
       ...persistence,
       timers,
       clock,
+      sessions: () => this.table.sessions.values(),
       requests: () => this.table.allRequests(),
       maps: persistence.recovered.maps,
     });
@@ -249,8 +249,8 @@ export class Store implements Admitter {
     return this.#writer?.map(name) ?? new Map();
   }
 
-  updateSession(id: SessionId, status: SessionStatus): void {
-    this.#writer?.updateSession(id, status);
+  updateSession(session: SessionLocks, status: SessionStatus): void {
+    this.#writer?.updateSession(session, status);
   }
 
   /** Whether there are changes that have not been committed. */
@@ -329,9 +329,10 @@ export class Store implements Admitter {
     { saved, requests, highestId }: ReplayedSession,
     epochMs: number,
   ): RestoredSession | undefined {
-    this.table.restoreSession(id, saved.client, saved.sinceMs - epochMs, saved).highestId = highestId;
-    this.#writer!.restoreSession(id, saved, requests.has(highestId) ? 0 : highestId);
-    const isKept = isKeptSession(id);
+    const session = this.table.restoreSession(id, saved.client, saved.sinceMs - epochMs, saved);
+    session.highestId = highestId;
+    this.#writer!.restoreSession(session, saved, requests.has(highestId) ? 0 : highestId);
+    const { isKept } = session;
     if (isKept && requests.size === 0) this.table.endSession(id, this.#options.clock.now());
     if (isKept || saved.isConnectionless) return undefined;
     const { client, sinceMs: _, detachedUntilMs, ...params } = saved;

@@ -216,15 +216,15 @@ const COMMANDS = {
     }
     return count;
   },
-  /** Acquires `count` locks or leases from 64 tasks, and keeps them. */
+  /** Acquires `count` locks or leases from 64 tasks. Both last a minute, beyond which a directory would sync them. */
   async fill(count: number, kind: "lock" | "lease") {
-    const open = (index: number) => openClient(index, { grace: "2m" });
+    const open = (index: number) => openClient(index, { grace: "1m" });
     const clients = await concurrently(Math.ceil(count / LOCKS_PER_SESSION), open);
     let next = 0;
     await concurrently(64, async () => {
       while (next < count) {
         const [client, name] = [clients[Math.floor(next / LOCKS_PER_SESSION)]!, `held/${next++}`];
-        await (kind === "lock" ? client.acquire(name) : client.lease(name, { ttl: "24h" }));
+        await (kind === "lock" ? client.acquire(name) : client.lease(name, { ttl: "1m" }));
       }
     });
     return count;

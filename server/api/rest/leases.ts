@@ -21,7 +21,7 @@ import { WAIT_SLACK_MS } from "../protocol_handler.ts";
 import type { HttpContext, Routes } from "./context.ts";
 import { badRequest } from "./problem.ts";
 import { type HttpRequest, readRest, readRestAcquire, readRestWait } from "./request.ts";
-import { type HttpResponse, json } from "./response.ts";
+import { type HttpResponse, json, JSON_HEADERS } from "./response.ts";
 
 /** Gives a generated key 32 characters. */
 export const KEY_BYTES = 24;
@@ -124,7 +124,7 @@ function readKeyHeader({ headers }: HttpRequest, name: string): string | undefin
 export function keyHolderOf(request: HttpRequest): KeyHolder {
   const key = readKeyHeader(request, "Distrilock-Key");
   if (key === undefined) throw badRequest("Lease key required: pass it in the Distrilock-Key header.");
-  return Object.assign(request.caller, { key });
+  return { access: request.access, client: request.client, key };
 }
 
 export function leaseIdOf(request: HttpRequest): string {
@@ -139,13 +139,12 @@ function stateResponse(
   { id, session, state }: LeaseReport,
   grant?: { key: string; new: boolean; warning?: string | undefined },
 ): HttpResponse {
-  const delayed = (ms: number) => {
+  const bodyAfter = (ms: number) => {
     const expiresIn = Math.max(0, Math.floor(state.expiresIn - ms));
-    const body = Object.assign({ lock: id, session }, grant, state, { expiresIn });
-    return grant ? json(body, 201, { location: `/v1/locks/${id}` }) : json(body);
+    return JSON.stringify(Object.assign({ lock: id, session }, grant, state, { expiresIn }));
   };
-  const { status, headers, body } = delayed(0);
-  return { status, headers, body, delayed };
+  if (!grant) return { status: 200, headers: JSON_HEADERS, bodyAfter };
+  return { status: 201, headers: Object.assign({ location: `/v1/locks/${id}` }, JSON_HEADERS), bodyAfter };
 }
 
 /** Awaits an operation, and cancels it if the client disconnects. */
@@ -176,13 +175,21 @@ export async function acquireOverHttp(
   request: HttpRequest,
   context: HttpContext,
   command: LeaseCommand,
-  { client, ...keys }: Omit<Requester, "access" | "pollConnection">,
+  keys: Omit<Requester, "access" | "pollConnection">,
 ): Promise<Grant> {
   const { leases, batch } = context;
-  const { access, signal, client: defaultClient } = request.caller;
-  if (signal.aborted) throw refusalOfAbort(signal);
+  if (request.isAborted) throw refusalOfAbort(request.signal);
   request.confirmWithinMs = Math.min(request.confirmWithinMs, WAIT_SLACK_MS);
-  const requester = Object.assign(keys, { access, client: client ?? defaultClient, pollConnection });
+  const requester = {
+    access: request.access,
+    client: keys.client ?? request.client,
+    key: keys.key,
+    idempotencyKey: keys.idempotencyKey,
+    isKeyNew: keys.isKeyNew,
+    isKeyGenerated: keys.isKeyGenerated,
+    mustRenewAfterMs: keys.mustRenewAfterMs,
+    pollConnection,
+  };
   const outcome = inBatch(batch, () => leases.acquire(requester, command));
   const grant = "result" in outcome ? await whileConnected(request, context, outcome) : outcome;
   request.onReplaced = () => batch(() => leases.withdraw(grant));

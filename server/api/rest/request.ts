@@ -43,9 +43,7 @@ export class HttpRequest {
   /** Set if a standby has forwarded the request. */
   forwarding: Forwarding | undefined;
   readonly #body: Body;
-  readonly #disconnect = new AbortController();
-  /** See {@link abort}. */
-  readonly signal = this.#disconnect.signal;
+  #disconnect: AbortController | undefined;
 
   constructor(
     { method, url: absolute, headers }: Pick<Request, "method" | "url" | "headers">,
@@ -63,16 +61,29 @@ export class HttpRequest {
     this.#body = body;
   }
 
-  /** The caller with a default profile, whose host is the peer's address. */
+  /** The default profile, whose host is the peer's address. */
+  get client(): ClientProfile {
+    return { name: "http", host: this.peer };
+  }
+
   get caller(): Caller & { readonly signal: AbortSignal } {
-    const { access, peer, forwarding, signal } = this;
-    return { access, client: { name: "http", host: peer }, forwarding, signal };
+    const { access, client, forwarding, signal } = this;
+    return { access, client, forwarding, signal };
+  }
+
+  /** See {@link abort}. Created on demand, because most requests never wait. */
+  get signal(): AbortSignal {
+    return (this.#disconnect ??= new AbortController()).signal;
+  }
+
+  get isAborted(): boolean {
+    return this.#disconnect?.signal.aborted ?? false;
   }
 
   /** Signals that the client has disconnected or, with a `refusal`, that a wait must end with that error. */
   abort(refusal?: Refusal): void {
     // Always pass a reason, because constructing the default DOMException is slow.
-    this.#disconnect.abort(refusal ?? "left");
+    (this.#disconnect ??= new AbortController()).abort(refusal ?? "left");
   }
 
   /** Parses the query string, rejecting duplicates. The `typed` parameters are integers or booleans. */
@@ -337,7 +348,7 @@ export function readRest<O extends Operation>(op: O, fields: Fields, own: Fields
     if (Object.hasOwn(fields, name)) throw badRequest(`Unknown field "${name}".`);
   }
   checkUnits(fields);
-  const request = checkRequest(Object.assign({}, inMs(fields, badRequest), own, { id: 1, op }));
+  const request = checkRequest(Object.assign(inMs(fields, badRequest), own, { id: 1, op }));
   if ("fault" in request) throw new Refusal({ code: request.code, message: request.message });
   return request as unknown as Checked<O>;
 }
@@ -406,10 +417,8 @@ export function readRestAcquire(
   const lease = hasLeaseFields &&
     readRest("lease", { attempt, attemptId, onlyNew }, { name: "-", key: "-", ttl });
   const leaseFields = lease && { attempt: lease.attempt, attemptId: lease.attemptId, onlyNew: lease.onlyNew };
-  return {
-    command: { ...acquire, ...leaseFields, wait: readRestWait(wait, waitMsMax), ttl },
-    client: hello?.client,
-  };
+  const command = Object.assign(acquire, leaseFields || undefined, { wait: readRestWait(wait, waitMsMax), ttl });
+  return { command, client: hello?.client };
 }
 
 /** Returns the wait time, which defaults to 0. Throws a {@link Refusal} if it exceeds the limit for HTTP. */

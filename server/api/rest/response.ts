@@ -8,18 +8,14 @@ export interface HttpResponse {
   readonly status: number;
   readonly headers: Readonly<Record<string, string>>;
   readonly body?: string | ResponseStream | undefined;
-  /**
-   * Returns the response with its relative times corrected, after the output gate has held it back for `ms`.
-   */
-  readonly delayed?: (ms: number) => HttpResponse;
+  /** Instead of `body`, builds one with relative times, once the output gate has held it back for `ms`. */
+  readonly bodyAfter?: (ms: number) => string;
 }
 
-export function json(body: object, status = 200, headers: HttpResponse["headers"] = {}): HttpResponse {
-  return {
-    status,
-    headers: { "content-type": "application/json", "cache-control": "no-store", ...headers },
-    body: JSON.stringify(body),
-  };
+export const JSON_HEADERS = { "content-type": "application/json", "cache-control": "no-store" } as const;
+
+export function json(body: object, status = 200, headers?: HttpResponse["headers"]): HttpResponse {
+  return { status, headers: headers ? { ...JSON_HEADERS, ...headers } : JSON_HEADERS, body: JSON.stringify(body) };
 }
 
 const ENCODER = new TextEncoder();

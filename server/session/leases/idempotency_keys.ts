@@ -5,7 +5,7 @@
  */
 import { assert } from "../../runtime/assert.ts";
 import { forEachInSlices } from "../../runtime/slices.ts";
-import { find } from "../../runtime/portable.ts";
+import { getOrCreate } from "../../runtime/portable.ts";
 
 /** How long an idempotency key is remembered after its lock is released or lost. */
 export const RETENTION_MS = 600_000;
@@ -51,8 +51,13 @@ export class IdempotencyKeys<T extends { readonly id: string }> {
     readonly untilMs: number;
     readonly account: string;
   }>();
-  /** The number of ended keys per account. */
-  readonly #endedOf = new Map<string, number>();
+  /** The ended keys of each account, oldest first. */
+  readonly #endedOf = new Map<string, string[]>();
+  /**
+   * No ended key expires before this time. Finding the first entry of a `Map` is slow after many deletions,
+   * so it must not happen on every request.
+   */
+  #purgeAtMs = Infinity;
 
   /** All changes are mirrored in `saved`. */
   constructor(
@@ -120,9 +125,12 @@ export class IdempotencyKeys<T extends { readonly id: string }> {
     this.#addEnded(key, saved, now);
     this.#purge(now);
     if (this.#ended.size <= this.#endedMax) return;
-    const maxCount = Math.max(...this.#endedOf.values());
-    const [oldest] = find(this.#ended, ([, { account }]) => this.#endedOf.get(account) === maxCount)!;
-    this.#drop(oldest);
+    const untilMs = ([oldest]: readonly string[]) => this.#ended.get(oldest!)!.untilMs;
+    const largest = [...this.#endedOf.values()].reduce((best, keys) => {
+      const isTie = keys.length === best.length;
+      return (isTie ? untilMs(keys) < untilMs(best) : keys.length > best.length) ? keys : best;
+    });
+    this.#drop(largest[0]!);
   }
 
   #addEnded(
@@ -135,22 +143,28 @@ export class IdempotencyKeys<T extends { readonly id: string }> {
       untilMs: now + RETENTION_MS,
       account,
     });
-    this.#endedOf.set(account, (this.#endedOf.get(account) ?? 0) + 1);
+    getOrCreate(this.#endedOf, account, () => []).push(key);
+    this.#purgeAtMs = Math.min(this.#purgeAtMs, now + RETENTION_MS);
   }
 
   #purge(now: number): void {
+    if (now < this.#purgeAtMs) return;
     for (const [key, { untilMs }] of this.#ended) {
+      this.#purgeAtMs = untilMs;
       if (untilMs > now) return;
       this.#drop(key);
     }
+    this.#purgeAtMs = Infinity;
   }
 
+  /** Forgets the oldest ended key of an account. */
   #drop(key: string): void {
-    const { account = "" } = this.#ended.get(key) ?? {};
+    const { account } = this.#ended.get(key)!;
+    const keys = this.#endedOf.get(account)!;
+    const oldest = keys.shift();
+    assert(oldest === key, "the keys of an account are forgotten in order");
+    if (keys.length === 0) this.#endedOf.delete(account);
     this.#ended.delete(key);
     this.#saved.delete(key);
-    const left = (this.#endedOf.get(account) ?? 0) - 1;
-    if (left > 0) this.#endedOf.set(account, left);
-    else this.#endedOf.delete(account);
   }
 }

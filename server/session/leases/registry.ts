@@ -1,9 +1,10 @@
 /**
- * The index of a daemon's leases, and their connection to the lock table.
+ * Finds a daemon's leases, and connects them to the lock table.
  *
  * A key has no `Session`. It has only the table's record of a session, which exists for as long as the key
  * holds or awaits a lease. That record gives the key its quotas, its place in deadlock detection and in the
- * journal, and the id by which operators see and kick it. A lease is a lock in that record.
+ * journal, and the id by which operators see and kick it. A lease is a lock in that record, so the
+ * table's map of sessions is the only index.
  *
  * @module
  */
@@ -30,7 +31,6 @@ import {
 } from "../../lock/request.ts";
 import type { LockTable } from "../../lock/table.ts";
 import { assert } from "../../runtime/assert.ts";
-import { ChurnMap } from "../../runtime/churn_map.ts";
 import type { Clock } from "../../runtime/clock.ts";
 import type { Task, Timers } from "../../runtime/deadlines.ts";
 import type { LogFields } from "../../runtime/log.ts";
@@ -69,8 +69,6 @@ export class LeaseRegistry implements TableObserver {
   onLeaseEnd: (lease: Lease) => void = () => {};
   readonly #options: LeaseRegistryOptions;
   readonly #table: LockTable;
-  /** A restored lease is added when it is first used, so that a takeover need not do it. */
-  readonly #leases = new ChurnMap<LockRequest, Lease>();
   /** The locks of each key that has had several, by their requested names. */
   readonly #byName = new Map<SessionLocks, Map<string, Set<LockRequest>>>();
   readonly #ids: SortedKeys = new SortedKeys({
@@ -116,7 +114,7 @@ export class LeaseRegistry implements TableObserver {
   /** Returns the table's record of a key, by its session id. */
   find(id: string): SessionLocks | undefined {
     const session = this.#table.sessions.get(id as SessionId);
-    return session && isKey(session) ? session : undefined;
+    return session?.isLeaseKey ? session : undefined;
   }
 
   /** Returns the first `count` keys whose session ids are greater than `after`, in that order. */
@@ -168,7 +166,7 @@ export class LeaseRegistry implements TableObserver {
   #all(): SessionLocks[] {
     const keys: SessionLocks[] = [];
     this.#table.sessions.forEach((session) => {
-      if (isKey(session)) keys.push(session);
+      if (session.isLeaseKey) keys.push(session);
     });
     return keys;
   }
@@ -197,11 +195,11 @@ export class LeaseRegistry implements TableObserver {
 
   #end(key: SessionLocks, ending?: Ending, refusal?: Refusal): void {
     for (const lock of refusal ? key.requests.values() : []) {
-      const lease = this.#leases.get(lock);
+      const lease = knownLease(lock);
       if (lease) lease.refusal = refusal;
     }
     this.#table.endSession(key.id, this.#options.clock.now(), ending && { ending });
-    if (this.#byName.size > 0) this.#byName.delete(key);
+    this.#byName.delete(key);
     this.keyCount--;
     this.#ids.deleted();
   }
@@ -225,9 +223,10 @@ export class LeaseRegistry implements TableObserver {
 
   /** Returns the lease of a lock or wait that belongs to a key. */
   leaseOf(lock: LockRequest): Lease {
-    const known = this.#leases.get(lock);
+    const known = knownLease(lock);
     if (known) return known;
-    const restored = this.#add(lock, lock.session.account);
+    // A restored lease gets its record only now, so that a takeover need not make it.
+    const restored = lock.lease = new Lease(lock, lock.session.account);
     // The previous daemon may have sent the response.
     restored.responses = 1;
     const { valueOpen, resource } = lock.entry;
@@ -263,8 +262,8 @@ export class LeaseRegistry implements TableObserver {
     this.#execute(key, request, caller.access, () => this.#table.acquire(acquire, clock.now()));
     const lock = key.requests.get(request);
     assert(lock, "an acquire is granted, queued or refused");
-    if (key.requests.size > 1 || this.#byName.size > 0) addNames(this.#byName.get(key), lock);
-    return this.#add(lock, caller.access.account);
+    addNames(this.#byName.get(key), lock);
+    return lock.lease = new Lease(lock, caller.access.account);
   }
 
   /** Ends a lease that no client knows about. No minimum hold applies to it. */
@@ -308,12 +307,6 @@ export class LeaseRegistry implements TableObserver {
     return { result, cancel };
   }
 
-  #add(lock: LockRequest, account: string): Lease {
-    const lease = new Lease(lock, account);
-    this.#leases.set(lock, lease);
-    return lease;
-  }
-
   #execute(key: SessionLocks, request: number, access: Access, run: () => void): void {
     assert(!this.#executing, "the table is not re-entered");
     const executing: { key: SessionLocks; request: number; refused?: Refused } = { key, request };
@@ -345,12 +338,12 @@ export class LeaseRegistry implements TableObserver {
     const command = this.#take(request);
     if (command) return command.reject(refusalOf(effect, command.access));
     const lock = this.find(session)?.requests.get(request);
-    const lease = lock && this.#leases.get(lock);
+    const lease = lock && knownLease(lock);
     if (lease?.access) lease.refusal = refusalOf(effect, lease.access);
   }
 
   onGrant(lock: LockRequest): void {
-    const lease = isKey(lock.session) ? this.#leases.get(lock) : undefined;
+    const lease = knownLease(lock);
     if (!lease) return;
     lease.access = undefined;
     lease.wakeWaiters();
@@ -365,22 +358,21 @@ export class LeaseRegistry implements TableObserver {
   }
 
   #onValueRead(lock: LockRequest): void {
-    if (isKey(lock.session)) this.leaseOf(lock).written = undefined;
+    if (lock.session.isLeaseKey) this.leaseOf(lock).written = undefined;
   }
 
   onEnd(lock: Waiter): void {
-    if (!(lock instanceof LockRequest) || !isKey(lock.session)) return;
+    if (!(lock instanceof LockRequest) || !lock.session.isLeaseKey) return;
     const key = lock.session;
     this.#endedVersion = Math.max(this.#endedVersion, lock.version);
-    const byName = this.#byName.size > 0 ? this.#byName.get(key) : undefined;
+    const byName = this.#byName.get(key);
     for (const name of byName ? requestedNames(lock) : []) removeFrom(byName!, name, lock);
     if (key !== this.#executing?.key && key.requests.size <= 1) {
       this.#emptied.push(key);
       this.#options.timers.set(this.#closeEmptied, this.#options.clock.now());
     }
-    const lease = this.#leases.get(lock);
+    const lease = knownLease(lock);
     if (!lease) return;
-    this.#leases.delete(lock);
     for (const { id } of lease.commands ?? []) this.#take(id)!.reject(lease.refusal ?? notHeld(lease.id));
     lease.wakeWaiters();
     this.onLeaseEnd(lease);
@@ -392,15 +384,14 @@ export class LeaseRegistry implements TableObserver {
     const keys = this.#all();
     assert(keys.length === this.keyCount, "keys are counted");
     assert(keys.every((key) => !key.isEmpty || this.#emptied.includes(key)), "a key without leases is closed");
-    this.#leases.forEach(({ state }) => assert(state !== "ended", "ended leases are removed"));
     for (const { lease } of this.#pending.values()) assert(lease.state === "held", "commands end with their lease");
     for (const key of this.#byName.keys()) assert(this.find(key.id) === key, "closed keys have no names");
   }
 }
 
-/** A reservation is connectionless too, but nobody can use it with a key. */
-function isKey({ isConnectionless, isKept }: SessionLocks): boolean {
-  return isConnectionless && !isKept;
+/** Returns undefined for a session's lock, and for a restored lease that has not been used yet. */
+function knownLease({ lease }: LockRequest): Lease | undefined {
+  return lease as Lease | undefined;
 }
 
 function indexByName(key: SessionLocks): Map<string, Set<LockRequest>> {

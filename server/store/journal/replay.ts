@@ -6,6 +6,7 @@
 import { CONFLICTS, MODE_BIT } from "../../../client/protocol/modes.ts";
 import { assert } from "../../runtime/assert.ts";
 import { getOrCreate } from "../../runtime/portable.ts";
+import { SmallMap } from "../../runtime/small_map.ts";
 import { checkRecord } from "./format.ts";
 import {
   isEntry,
@@ -20,7 +21,7 @@ import { upgradeRecord } from "./upgrade.ts";
 /** A session in a journal. */
 export interface ReplayedSession {
   saved: SavedSession;
-  readonly requests: Map<number, SavedRequest>;
+  readonly requests: SmallMap<number, SavedRequest>;
   /** The highest id of any acquire request, including finished requests, or 0. */
   highestId: number;
 }
@@ -55,12 +56,12 @@ export class Replay {
       return;
     }
     const [id, lock, value] = record;
-    const session = this.sessions.get(id);
     if (lock !== null) return this.#applyRequest(id, lock, value as SavedRequest | undefined);
+    const session = this.sessions.get(id);
     this.#standIns.delete(id);
     if (!value) this.sessions.delete(id);
     else if (session) session.saved = value as SavedSession;
-    else this.sessions.set(id, { saved: value as SavedSession, requests: new Map(), highestId: 0 });
+    else this.sessions.set(id, { saved: value as SavedSession, requests: new SmallMap(), highestId: 0 });
   }
 
   #applyRequest(id: string, lock: number, request: SavedRequest | undefined): void {

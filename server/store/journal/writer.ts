@@ -10,17 +10,14 @@
  *
  * @module
  */
-import type { ClientProfile } from "../../../client/protocol/messages.ts";
-import type { Acquire, SessionId, SessionParams } from "../../lock/commands.ts";
-import type { LockRequest } from "../../lock/request.ts";
+import type { Acquire, SessionParams } from "../../lock/commands.ts";
+import type { LockRequest, SessionLocks } from "../../lock/request.ts";
 import type { TableJournal } from "../../lock/table.ts";
 import { assert } from "../../runtime/assert.ts";
-import { ChurnMap } from "../../runtime/churn_map.ts";
 import type { Clock } from "../../runtime/clock.ts";
 import type { Task, Timers } from "../../runtime/deadlines.ts";
 import { getOrCreate } from "../../runtime/portable.ts";
 import {
-  type Entry,
   type JournalRecord,
   type JournalSink,
   type MapName,
@@ -43,7 +40,8 @@ export interface JournalWriterOptions {
   readonly timers: Timers;
   /** The journal's time at monotonic zero. */
   readonly epochMs: number;
-  /** Lists all locks and waits of the daemon. */
+  /** List all sessions, and all locks and waits of the daemon. */
+  readonly sessions: () => Iterable<SessionLocks>;
   readonly requests: () => Iterable<LockRequest>;
   /** The rows that the journal already contains. */
   readonly maps?: Map<MapName, Map<string, unknown>>;
@@ -57,9 +55,10 @@ export interface JournalWriterOptions {
 const COPY_BATCH_SIZE = 256;
 const COPY_INTERVAL_MS = 8;
 
-/** A session of this daemon. */
+/** A session of this daemon, in {@link SessionLocks.journaled}. */
 interface OwnSession {
-  saved: SavedSession;
+  /** Undefined for a lease key, whose record never changes and follows from the table's. */
+  saved: SavedSession | undefined;
   /** Whether the session is in the journal. Usually it is added with its first lock or wait. */
   isSaved: boolean;
   /**
@@ -69,9 +68,8 @@ interface OwnSession {
   endedId: number;
 }
 
-/** Returns the entries that open a session in a journal. */
-function openingEntries(id: SessionId, { saved, endedId }: OwnSession): Entry[] {
-  return endedId === 0 ? [[id, null, saved]] : [[id, null, saved], [id, endedId]];
+function ownSessionOf({ journaled }: SessionLocks): OwnSession | undefined {
+  return journaled as OwnSession | undefined;
 }
 
 /** A map whose changes are journaled. */
@@ -104,7 +102,6 @@ type State =
 /** Tracks changes and writes them to the journal. */
 export class JournalWriter implements TableJournal {
   readonly #options: JournalWriterOptions;
-  readonly #sessions = new ChurnMap<SessionId, OwnSession>();
   readonly #maps = new Map<MapName, JournaledMap<unknown>>();
   #changed: LockRequest[] = [];
   /** The changes to sessions and maps since the last commit. */
@@ -129,24 +126,23 @@ export class JournalWriter implements TableJournal {
       const rows = this.#options.maps?.get(map) ?? [];
       return new JournaledMap(rows, (key, value) => {
         this.#records.push({ map, key, value });
-        // No pause covers a lost row. A power failure could bring back an old value, or invalidate one.
-        this.#options.journal.requestSync?.();
+        // No pause covers a lost row. A power failure could bring back an old value, or invalidate one. An
+        // idempotency key is written along with its lease, and needs to be only as durable as that.
+        if (map !== "idempotency") this.#options.journal.requestSync?.();
       });
     };
     return getOrCreate(this.#maps, map, create) as Map<string, T>;
   }
 
-  /** Tracks a session that was opened at the monotonic time `now`, if it needs recording. */
-  openSession(
-    id: SessionId,
-    client: ClientProfile | undefined,
-    params: Partial<SessionParams>,
-    now: number,
-  ): void {
+  /** Tracks a new session, if it needs recording. */
+  openSession(session: SessionLocks, params: Partial<SessionParams>): void {
     assert(this.#state.name !== "restoring", "no session opens during a restore");
     const { validForMs, epochMs } = this.#options;
-    const { graceMs = 0, digest, subject, account, isConnectionless, proxy, isJobsOnly } = params;
+    const { id, client, graceMs, sinceMs } = session;
     if (graceMs === 0 && !this.#recordsAll) return;
+    // A lease key is saved only with its first lock, so that a refused request writes nothing.
+    if (session.isLeaseKey) return void this.#track(session, undefined, false);
+    const { digest, subject, account, isConnectionless, proxy, isJobsOnly } = params;
     const saved: SavedSession = {
       client,
       graceMs,
@@ -156,20 +152,30 @@ export class JournalWriter implements TableJournal {
       isConnectionless,
       proxy,
       isJobsOnly,
-      sinceMs: Math.round(epochMs + now),
+      sinceMs: Math.round(epochMs + sinceMs),
       validForMs: graceMs === 0 ? validForMs : undefined,
     };
-    // Even an idle client resumes its session, so that a failover does not fail its requests. A lease key is
-    // saved only with its first lock, so that a refused request writes nothing.
-    const isSaved = graceMs > 0 && !isConnectionless;
-    this.#sessions.set(id, { saved, isSaved, endedId: 0 });
+    // Even an idle client resumes its session, so that a failover does not fail its requests.
+    const { isSaved } = this.#track(session, saved, graceMs > 0);
     if (isSaved) this.#records.push([id, null, saved]);
   }
 
   /** Tracks a session that is already in the journal. */
-  restoreSession(id: SessionId, saved: SavedSession, endedId: number): void {
+  restoreSession(session: SessionLocks, saved: SavedSession, endedId: number): void {
     assert(this.#state.name === "restoring", "sessions are restored first");
-    this.#sessions.set(id, { saved, isSaved: true, endedId });
+    this.#track(session, session.isLeaseKey ? undefined : saved, true).endedId = endedId;
+  }
+
+  #track(session: SessionLocks, saved: SavedSession | undefined, isSaved: boolean): OwnSession {
+    return session.journaled = { saved, isSaved, endedId: 0 };
+  }
+
+  /** Adds the entries that open a session in a journal. */
+  #writeOpening(session: SessionLocks, own: OwnSession, entries: JournalRecord[]): void {
+    const { id, client, graceMs, subject, account } = session;
+    const sinceMs = Math.round(this.#options.epochMs + session.sinceMs);
+    entries.push([id, null, own.saved ?? { client, graceMs, subject, account, isConnectionless: true, sinceMs }]);
+    if (own.endedId > 0) entries.push([id, own.endedId]);
   }
 
   /** RESTORING → WRITING */
@@ -179,20 +185,21 @@ export class JournalWriter implements TableJournal {
   }
 
   /** Records a session's status. */
-  updateSession(id: SessionId, { dueMs, lastResumeId }: SessionStatus): void {
-    const session = this.#sessions.get(id);
-    if (!session) return;
+  updateSession(session: SessionLocks, { dueMs, lastResumeId }: SessionStatus): void {
+    const own = ownSessionOf(session);
+    if (!own) return;
+    assert(own.saved, "a lease key is never detached or resumed");
     const detachedUntilMs = dueMs === Infinity ? undefined : Math.ceil(this.#options.epochMs + dueMs);
-    session.saved = { ...session.saved, lastResumeId, detachedUntilMs };
-    if (!session.isSaved) return;
-    this.#options.protect?.(session.saved.graceMs);
-    this.#records.push([id, null, session.saved]);
+    own.saved = { ...own.saved, lastResumeId, detachedUntilMs };
+    if (!own.isSaved) return;
+    this.#options.protect?.(own.saved.graceMs);
+    this.#records.push([session.id, null, own.saved]);
   }
 
   /** Removes a session and its locks. */
-  endSession(id: SessionId): void {
-    if (this.#sessions.get(id)?.isSaved) this.#records.push([id, null]);
-    this.#sessions.delete(id);
+  endSession(session: SessionLocks): void {
+    if (ownSessionOf(session)?.isSaved) this.#records.push([session.id, null]);
+    session.journaled = undefined;
   }
 
   /** Marks a request for the next commit. */
@@ -244,10 +251,10 @@ export class JournalWriter implements TableJournal {
   /** Copies by marking everything as changed. Whatever is created meanwhile is a change anyway. */
   *#copyAll(): Generator<void> {
     // A replay ignores a request that precedes its session, so the requests are listed only after this loop.
-    for (const id of [...this.#sessions.keys()]) {
-      const session = this.#sessions.get(id);
-      if (!session?.isSaved) continue;
-      this.#records.push(...openingEntries(id, session));
+    for (const session of [...this.#options.sessions()]) {
+      const own = ownSessionOf(session);
+      if (!own?.isSaved) continue;
+      this.#writeOpening(session, own, this.#records);
       yield;
     }
     for (const request of [...this.#options.requests()]) {
@@ -289,7 +296,7 @@ export class JournalWriter implements TableJournal {
 
   #serialize(request: LockRequest, entries: JournalRecord[]): void {
     const { session: { id, client, account }, state } = request;
-    let session = this.#sessions.get(id);
+    let session = ownSessionOf(request.session);
     if (state === "ended") {
       // If the session has ended, its tombstone already covers its locks.
       if (session) {
@@ -306,16 +313,14 @@ export class JournalWriter implements TableJournal {
     // A session without a grace period is not tracked, but its minimum hold must survive a restart.
     if (!session) {
       assert(!this.#recordsAll, "a cluster journals a session before its locks");
-      const saved = { client, account, graceMs: 0, sinceMs: 0 };
-      session = { saved, isSaved: false, endedId: 0 };
-      this.#sessions.set(id, session);
+      session = this.#track(request.session, { client, account, graceMs: 0, sinceMs: 0 }, false);
     }
     const isGranted = request.entries.every(({ token }) => token > 0);
     assert(
       state !== "held" || isGranted,
       "a held lock is journaled with its tokens, which tell it from a wait",
     );
-    if (!session.isSaved) entries.push(...openingEntries(id, session));
+    if (!session.isSaved) this.#writeOpening(request.session, session, entries);
     session.isSaved = request.isSaved = true;
     entries.push([id, request.id, savedRequest(request, this.#options.epochMs)]);
   }

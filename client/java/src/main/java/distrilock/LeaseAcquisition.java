@@ -22,7 +22,10 @@ final class LeaseAcquisition extends Operation<Call> {
     fields = new HashMap<>(common);
     fields.put("key", key);
     fields.put("keyGenerated", isKeyGenerated);
-    fields.put("idempotencyKey", UUID.randomUUID().toString());
+    if (!isKeyGenerated) {
+      // Lets the server tell this call's retries from other users of the key.
+      fields.put("idempotencyKey", UUID.randomUUID().toString());
+    }
   }
 
   /** Waits for a lease. The key and the attempt may be null. */
@@ -49,7 +52,9 @@ final class LeaseAcquisition extends Operation<Call> {
 
   private Lease awaitLease() throws InterruptedException {
     Call call = start().await();
-    var lease = new RemoteLease(pool, key, call.response, call.sent);
+    // With a generated key, only a retry of this call can have found the lease.
+    boolean isNew = isKeyGenerated || call.response.isTrue("new");
+    var lease = new RemoteLease(pool, key, call.response, call.sent, isNew);
     // After a wait, the time of the grant is unknown, and the server may require a renewal [P-113].
     if (lease.remaining().toMillis() < call.response.number("ttl") * 85 / 100) {
       try {

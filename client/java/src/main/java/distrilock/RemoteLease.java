@@ -13,6 +13,7 @@ final class RemoteLease implements Lease {
   private final String key;
   private final Message grant;
   private final List<Grant> grants;
+  private final boolean isNew;
 
   /** Admits one request at a time, so that an old response cannot undo a shorter TTL. */
   private final ReentrantLock busy = new ReentrantLock();
@@ -23,7 +24,8 @@ final class RemoteLease implements Lease {
   private boolean isReleased;
   private volatile Moment deadline;
 
-  RemoteLease(SessionPool pool, String key, Message grant, Moment sent) {
+  RemoteLease(SessionPool pool, String key, Message grant, Moment sent, boolean isNew) {
+    this.isNew = isNew;
     this.pool = pool;
     this.key = key;
     this.grant = grant;
@@ -38,7 +40,7 @@ final class RemoteLease implements Lease {
     }
     fields.putAll(selector(pool, id));
     LeaseCall call = new LeaseCall(pool, op, fields).execute();
-    return new RemoteLease(pool, id.key(), call.response, call.sent);
+    return new RemoteLease(pool, id.key(), call.response, call.sent, false);
   }
 
   /** Returns the fields of one call. The id tells its resends from a redelivery [P-204]. */
@@ -68,7 +70,7 @@ final class RemoteLease implements Lease {
 
   @Override
   public boolean isNew() {
-    return grant.isTrue("new");
+    return isNew;
   }
 
   @Override
