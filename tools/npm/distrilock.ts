@@ -11,6 +11,7 @@ import { VERSION_LINE } from "../../client/cli/version.ts";
 
 // This file runs only as a CommonJS bundle.
 declare function require(path: "node:worker_threads"): typeof import("node:worker_threads");
+declare function require(path: "node:module"): { enableCompileCache?(directory: string): unknown };
 declare function require(path: "./launcher.cjs"): typeof import("./launcher.ts");
 
 // Without a listener, SIGUSR1 makes Node open a debugger that any local user can connect to.
@@ -27,8 +28,19 @@ if (isHook && (tool === "claude" || tool === "codex" || tool === "gemini")) {
   // The thread starts on another core while this one loads the CLI and connects.
   const startsProgram = command === "lock" || command === "once" || command === "lead";
   const worker = startsProgram && needsWorker() ? startWorker(require("node:worker_threads")) : undefined;
+  cacheCompiledCode();
   // The launcher has a bundle of its own, so that a hook does not have to parse the CLI.
   void require("./launcher.cjs").launch(worker);
+}
+
+/**
+ * Has Node 22.8 or later keep the CLI's bytecode in the user's cache directory. Node's default is under /tmp,
+ * where another user could plant code. Node ignores a directory that it cannot use.
+ */
+function cacheCompiledCode(): void {
+  const { XDG_CACHE_HOME, LOCALAPPDATA, HOME } = globalThis.process.env;
+  const caches = XDG_CACHE_HOME || LOCALAPPDATA || (HOME && `${HOME}/.cache`);
+  if (caches) require("node:module").enableCompileCache?.(`${caches}/distrilock`);
 }
 
 function printVersion(): void {
