@@ -24,7 +24,12 @@ import { faultOf, Refusal, refuse, SHUTTING_DOWN } from "../runtime/refusal.ts";
 import type { Administration } from "../session/administration.ts";
 import { auditFields, type Caller, type Command, type Session } from "../session/session.ts";
 import type { SessionContext } from "../session/sessions.ts";
-import { checkLockFields, checkMinimumHold, convertDuringDrain, toAcquire } from "../session/table_commands.ts";
+import {
+  checkLockFields,
+  checkMinimumHold,
+  convertDuringDrain,
+  toAcquire,
+} from "../session/table_commands.ts";
 
 type RequestOf<O> = Extract<CheckedRequest, { readonly op: O }>;
 

@@ -48,7 +48,11 @@ export class NativeLeases {
       if (request.op === "lease") this.#acquire({ access, client, key }, request);
       else this.#send(id, this.#change({ access, client, key }, request), RESPONSE_TIMEOUT_MS);
     } catch (error) {
-      this.#send(id, errorFrame(id, faultOf(error)), request.op === "lease" ? WAIT_SLACK_MS : RESPONSE_TIMEOUT_MS);
+      this.#send(
+        id,
+        errorFrame(id, faultOf(error)),
+        request.op === "lease" ? WAIT_SLACK_MS : RESPONSE_TIMEOUT_MS,
+      );
     }
   }
 

@@ -102,7 +102,9 @@ export class KeyAuthenticator implements Authenticator {
   authenticate(presented: string | undefined, peer?: string): Access {
     const presentedKey = presented === undefined ? ANONYMOUS_KEY : this.#blind(accessKeyDigest(presented));
     // Quotes are ignored here instead of in each client, because they can also be part of a chosen key.
-    const unquoted = presented === undefined || this.#entries.has(presentedKey) ? undefined : withoutQuotes(presented);
+    const unquoted = presented === undefined || this.#entries.has(presentedKey)
+      ? undefined
+      : withoutQuotes(presented);
     const accessKey = unquoted ?? presented;
     // A short key is probably a guessable password, so reject it even if its digest is in the file.
     const isPlausible = accessKey === undefined || accessKey.length >= ACCESS_KEY_BYTES_MIN;

@@ -56,7 +56,9 @@ export class QueueEntry {
 
 const NO_ENTRIES: readonly QueueEntry[] = [];
 
-/** One acquire. Only code in `server/lock` may modify its fields, except those of the journal and the lease. */
+/**
+ * One acquire. Only code in `server/lock` may modify its fields, except those of the journal and the lease.
+ */
 export class LockRequest implements Timed {
   state: RequestState = "waiting";
   /** Whether the request has been written to the journal. */

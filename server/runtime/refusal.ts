@@ -54,7 +54,9 @@ export function refusalOfAbort({ reason }: AbortSignal): Refusal {
 
 /** Returns the error of a request whose session the daemon has ended. There is no `reason` at shutdown. */
 export function sessionClosed(reason: string | undefined): Fault {
-  return reason === undefined ? SHUTTING_DOWN : { code: "SESSION_GONE", message: `Session closed: ${reason}.` };
+  return reason === undefined
+    ? SHUTTING_DOWN
+    : { code: "SESSION_GONE", message: `Session closed: ${reason}.` };
 }
 
 export const SHUTTING_DOWN = {

@@ -48,13 +48,7 @@ import { type Access, accessOfRestored, type Authenticator } from "../auth/acces
 import { Drain, type DrainHost } from "./drain.ts";
 import { EarlyReleases } from "./early_release.ts";
 import { LeaseRegistry } from "./leases/registry.ts";
-import {
-  type Command,
-  Secret,
-  Session,
-  type SessionInit,
-  type SessionListener,
-} from "./session.ts";
+import { type Command, Secret, Session, type SessionInit, type SessionListener } from "./session.ts";
 import { Watches, type WatchesOptions } from "./watches.ts";
 
 /** The maximum interval between checks for expired access keys. */
@@ -207,7 +201,16 @@ export class Sessions {
       refuse("LIMIT", `Cannot open a session with a grace period: too many detached sessions; ${excess}.`);
     }
     const id = this.#options.newId() as SessionId;
-    const session = this.#create({ id, client, access, listener, transport, isJobsOnly, lastResumeId: 0, graceMs });
+    const session = this.#create({
+      id,
+      client,
+      access,
+      listener,
+      transport,
+      isJobsOnly,
+      lastResumeId: 0,
+      graceMs,
+    });
     session.isVisitor = isQueryOnly && this.drain.remainingMs(listener) !== undefined;
     return session;
   }

@@ -25,7 +25,10 @@ export function checkLockFields({ names, tree, atLeast }: LockFields, limits: Gr
   return { code: "BAD_REQUEST", message: `Cannot lock "${names[0]}": ${invalid}.` };
 }
 
-export function checkMinimumHold(atLeastMs: number | undefined, { graceMsMax }: GraceLimit): Fault | undefined {
+export function checkMinimumHold(
+  atLeastMs: number | undefined,
+  { graceMsMax }: GraceLimit,
+): Fault | undefined {
   if (atLeastMs === undefined || atLeastMs <= graceMsMax) return undefined;
   const message = `The minimum hold of ${atLeastMs} ms exceeds the server's --grace-max (${graceMsMax} ms).`;
   return { code: "LIMIT", message };

@@ -216,7 +216,10 @@ const COMMANDS = {
     }
     return count;
   },
-  /** Acquires `count` locks or leases from 64 tasks. Both last a minute, beyond which a directory would sync them. */
+  /**
+   * Acquires `count` locks or leases from 64 tasks. Both last a minute, beyond which a directory would sync
+   * them.
+   */
   async fill(count: number, kind: "lock" | "lease") {
     const open = (index: number) => openClient(index, { grace: "1m" });
     const clients = await concurrently(Math.ceil(count / LOCKS_PER_SESSION), open);

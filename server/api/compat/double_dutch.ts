@@ -129,7 +129,10 @@ class DutchLocks {
    * Held leases by name. All are exclusive, so a name has at most one. The keys are cached because deriving
    * thousands of them in {@link list} would block the event loop.
    */
-  readonly #held = new Map<string, SavedLease & { readonly remainingMs: () => number; readonly key: string }>();
+  readonly #held = new Map<
+    string,
+    SavedLease & { readonly remainingMs: () => number; readonly key: string }
+  >();
   /** The persisted copy of `#held`, from which the next daemon restores it. */
   readonly #saved: Map<string, SavedLease>;
 

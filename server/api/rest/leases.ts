@@ -100,7 +100,11 @@ function readById<O extends "release" | "renew" | "convert" | "set">(
 ): Checked<O> & Precondition & { readonly leaseId: string } {
   const leaseId = leaseIdOf(request);
   const { version, token, ...fields } = readFields(request);
-  const reference = { leaseId, version: readPositive("version", version), token: readPositive("token", token) };
+  const reference = {
+    leaseId,
+    version: readPositive("version", version),
+    token: readPositive("token", token),
+  };
   return Object.assign(readRest(op, fields, { lock: 1 }), reference);
 }
 

@@ -417,7 +417,10 @@ export function readRestAcquire(
   const lease = hasLeaseFields &&
     readRest("lease", { attempt, attemptId, onlyNew }, { name: "-", key: "-", ttl });
   const leaseFields = lease && { attempt: lease.attempt, attemptId: lease.attemptId, onlyNew: lease.onlyNew };
-  const command = Object.assign(acquire, leaseFields || undefined, { wait: readRestWait(wait, waitMsMax), ttl });
+  const command = Object.assign(acquire, leaseFields || undefined, {
+    wait: readRestWait(wait, waitMsMax),
+    ttl,
+  });
   return { command, client: hello?.client };
 }
 

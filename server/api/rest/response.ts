@@ -15,7 +15,11 @@ export interface HttpResponse {
 export const JSON_HEADERS = { "content-type": "application/json", "cache-control": "no-store" } as const;
 
 export function json(body: object, status = 200, headers?: HttpResponse["headers"]): HttpResponse {
-  return { status, headers: headers ? { ...JSON_HEADERS, ...headers } : JSON_HEADERS, body: JSON.stringify(body) };
+  return {
+    status,
+    headers: headers ? { ...JSON_HEADERS, ...headers } : JSON_HEADERS,
+    body: JSON.stringify(body),
+  };
 }
 
 const ENCODER = new TextEncoder();

@@ -276,7 +276,9 @@ export class Leases {
   #lookUp(caller: KeyHolder, name: string | undefined): Lease | undefined {
     const key = this.#registry.find(this.#digests.sessionIdOf(caller));
     if (!key) return undefined;
-    if (name !== undefined) return this.#registry.leasesOn(key, [name]).find(({ names }) => names.includes(name));
+    if (name !== undefined) {
+      return this.#registry.leasesOn(key, [name]).find(({ names }) => names.includes(name));
+    }
     if (key.requests.size > 1) refuse("BAD_REQUEST", "This key has several leases. Specify the name.");
     const [lock] = key.requests.values();
     return lock && this.#registry.leaseOf(lock);
@@ -346,7 +348,9 @@ function select(lease: Lease | undefined, { name, token }: ByName): Lease {
   const { token: current } = entries.find(({ resource }) => resource.name === name) ?? entry;
   if (token === undefined || token === current) return lease;
   if (attempt && token >= attempt.firstToken) throw superseded(attempt);
-  const message = `${describe(name)} with token ${token} has ended. The key now holds it with token ${current}.`;
+  const message = `${
+    describe(name)
+  } with token ${token} has ended. The key now holds it with token ${current}.`;
   throw new Refusal({ code: "STALE_TOKEN", message });
 }
 

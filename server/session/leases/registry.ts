@@ -148,7 +148,8 @@ export class LeaseRegistry implements TableObserver {
     for (const key of this.#all()) {
       const { id, subject, client } = key;
       const revoked = key.waiterCount > 0 ? key.waitIds().filter((wait) => this.#isRevoked(key, wait)) : [];
-      const isOnlyRevokedWaits = revoked.length > 0 && key.lockCount === 0 && revoked.length === key.waiterCount;
+      const isOnlyRevokedWaits = revoked.length > 0 && key.lockCount === 0 &&
+        revoked.length === key.waiterCount;
       if (authenticator.knows(subject) && !isOnlyRevokedWaits) {
         for (const wait of revoked) this.#table.cancel(id, INTERNAL_REQUEST_ID, wait, clock.now());
         continue;
@@ -383,8 +384,13 @@ export class LeaseRegistry implements TableObserver {
   checkInvariants(): void {
     const keys = this.#all();
     assert(keys.length === this.keyCount, "keys are counted");
-    assert(keys.every((key) => !key.isEmpty || this.#emptied.includes(key)), "a key without leases is closed");
-    for (const { lease } of this.#pending.values()) assert(lease.state === "held", "commands end with their lease");
+    assert(
+      keys.every((key) => !key.isEmpty || this.#emptied.includes(key)),
+      "a key without leases is closed",
+    );
+    for (const { lease } of this.#pending.values()) {
+      assert(lease.state === "held", "commands end with their lease");
+    }
     for (const key of this.#byName.keys()) assert(this.find(key.id) === key, "closed keys have no names");
   }
 }

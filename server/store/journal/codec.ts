@@ -15,6 +15,8 @@ import { type Entry, isEntry, type SavedRequest } from "./records.ts";
 
 const CHECKSUM_BYTES = 8;
 const NEWLINE = 0x0a;
+/** Several times as fast as `Buffer.toString` in Deno, which matters in a takeover. */
+const UTF_8 = new TextDecoder();
 /** Bounds the lines of a snapshot, so that one damaged byte does not cost all of it. */
 const RECORDS_PER_LINE = 32;
 
@@ -83,7 +85,8 @@ export function* decodeLines(bytes: Uint8Array): Generator<Line> {
   const buffer = Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length);
   let start = 0;
   for (;;) {
-    const newline = buffer.indexOf(NEWLINE, start);
+    // In Deno, `Buffer`'s own method is a slower loop in JavaScript.
+    const newline = Uint8Array.prototype.indexOf.call(bytes, NEWLINE, start);
     if (newline < 0) break;
     yield { records: undefined, ...decode(buffer.subarray(start, newline)), end: newline + 1 };
     start = newline + 1;
@@ -97,7 +100,7 @@ function decode(line: Buffer): Omit<Line, "end"> | undefined {
   if (line.toString("latin1", 0, CHECKSUM_BYTES) !== checksumOf(line.subarray(CHECKSUM_BYTES))) {
     return undefined;
   }
-  const items = JSON.parse(line.toString("utf8", CHECKSUM_BYTES));
+  const items = JSON.parse(UTF_8.decode(line.subarray(CHECKSUM_BYTES)));
   if (typeof items[0] !== "number") return { records: items.map(unpack) };
   return { offset: items[0], records: items.slice(1).map(unpack) };
 }

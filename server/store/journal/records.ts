@@ -91,6 +91,11 @@ export interface JournalSink {
    * {@link finishCompaction} switches to it atomically.
    */
   beginCompaction(): void;
+  /**
+   * Appends records that change nothing, to the new journal alone. In the old one they would only prolong a
+   * restore. Absent if the two journals share their appends.
+   */
+  appendCopies?(records: readonly JournalRecord[]): void;
   finishCompaction(): void;
   /** False if the journal has given up the running compaction. */
   readonly isCompacting?: boolean;

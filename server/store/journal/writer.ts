@@ -174,7 +174,11 @@ export class JournalWriter implements TableJournal {
   #writeOpening(session: SessionLocks, own: OwnSession, entries: JournalRecord[]): void {
     const { id, client, graceMs, subject, account } = session;
     const sinceMs = Math.round(this.#options.epochMs + session.sinceMs);
-    entries.push([id, null, own.saved ?? { client, graceMs, subject, account, isConnectionless: true, sinceMs }]);
+    entries.push([
+      id,
+      null,
+      own.saved ?? { client, graceMs, subject, account, isConnectionless: true, sinceMs },
+    ]);
     if (own.endedId > 0) entries.push([id, own.endedId]);
   }
 
@@ -226,6 +230,10 @@ export class JournalWriter implements TableJournal {
 
   /** Hands all pending changes to the journal, which throws only if the daemon must exit. */
   commit(): void {
+    this.#commit({ areCopies: false });
+  }
+
+  #commit({ areCopies }: { readonly areCopies: boolean }): void {
     if (!this.hasChanges) return;
     assert(this.#state.name !== "restoring", "a partly restored table is never written");
     const { clock, journal } = this.#options;
@@ -236,7 +244,8 @@ export class JournalWriter implements TableJournal {
       this.#serialize(request, entries);
     }
     this.#changed = [];
-    journal.append(entries);
+    if (areCopies && journal.appendCopies) journal.appendCopies(entries);
+    else journal.append(entries);
     if (journal.needsCompaction) this.#beginCompaction(clock.now());
   }
 
@@ -275,6 +284,9 @@ export class JournalWriter implements TableJournal {
     const { journal, timers } = this.#options;
     const state = this.#state;
     assert(state.name === "compacting", "only a compaction copies records");
+    // The old journal needs the real changes, so they must not be mixed with the copies.
+    this.commit();
+    if (this.#state !== state) return;
     // The journal has given up the compaction, for example on a full disk, and keeps its old file.
     if (journal.isCompacting === false) {
       this.#state = { name: "writing" };
@@ -285,7 +297,7 @@ export class JournalWriter implements TableJournal {
       const { done } = state.copies.next();
       if (done) break;
     }
-    this.commit();
+    this.#commit({ areCopies: true });
     // The journal may have given up this compaction, and started another.
     if (this.#state !== state) return;
     if (count === COPY_BATCH_SIZE) return timers.set(this.#copy, now + COPY_INTERVAL_MS);

@@ -103,6 +103,9 @@ export async function checkJournal(
   }
   const redelivered = await client.startAttempt(lease.name, lease.key, { attempt: 2 });
   ok(redelivered.token > lease.token, "a redelivery gets a new token");
+  await redelivered.renew("1h");
+  await redelivered.release();
+  await client.request("lease", { wait: 0 }, () => {});
   ok((await peer.request({ id: 106, op: "release", lock: held.lock })).ok);
   equal((await client.who("held")).held[0]?.reason, "first");
 }
@@ -119,5 +122,12 @@ async function checkSequel(
   const rest = new RestPeer(daemon);
   const { body } = await rest.request("POST /v1/locks", retried.request);
   deepEqual([body.key, body.token], [retried.key, retried.token], "a retry returns the same lease");
+  // The lease of a key that is derived from an idempotency key has its id as its first version.
+  const [path, headers] = [`/v1/locks/${body.lock}`, { "distrilock-key": retried.key }];
+  const version = Number(body.lock.split(".")[1]);
+  const renewed = await rest.request(`POST ${path}/renew`, { headers, body: { ttl: "1h", version } });
+  deepEqual([renewed.body.ttl, renewed.body.version], [3_600_000, version + 1]);
+  equal((await rest.request(`DELETE ${path}?version=${version + 1}`, { headers })).status, 200);
+  equal((await rest.request("POST /v1/locks", retried.request)).body.code, "NOT_HELD", "a late retry");
   equal((await rest.request(`GET /releaseLock/dutch/${doubleDutchKey}`)).body, "released");
 }

@@ -394,6 +394,11 @@ export class LocalJournal implements Term, JournalSink {
     this.#compact(() => this.#file.beginCompaction([this.#stamp()]));
   }
 
+  appendCopies(records: readonly JournalRecord[]): void {
+    assert(this.#state === "writing", "only a journal without unwritten lines is compacted");
+    this.#compact(() => this.#file.copy(records));
+  }
+
   finishCompaction(): void {
     this.#compact(() => this.#file.finishCompaction());
     if (this.#state !== "writing") return;

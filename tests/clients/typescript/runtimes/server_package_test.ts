@@ -161,6 +161,28 @@ Deno.test("the thread for a command starts before the CLI loads, and detects a r
   deepEqual(await host.run(distrilock, args), { code: 128 + 35, output: "", errors: "" });
 });
 
+Deno.test("on Node 24, the CLI caches its code in the user's directory, and works without one", async () => {
+  const [{ node24 }, temporary] = [await openToolbox(), Deno.makeTempDirSync({ dir: root })];
+  const run = async (env: Record<string, string>) => {
+    const { code, errors } = await host.run(node24!, [distrilock, "ls", "--help"], {
+      TMPDIR: temporary,
+      ...env,
+    });
+    deepEqual([code, errors], [0, ""]);
+  };
+  for (const HOME of ["", "/dev/null"]) await run({ HOME });
+  await run({ HOME: `${root}/ana` });
+  await run({ XDG_CACHE_HOME: `${root}/caches` });
+
+  for (const cache of [`${root}/ana/.cache/distrilock`, `${root}/caches/distrilock`]) {
+    equal(
+      readdirSync(cache, { recursive: true, withFileTypes: true }).filter((each) => each.isFile()).length,
+      1,
+    );
+  }
+  deepEqual(readdirSync(temporary), []);
+});
+
 Deno.test("a thread that cannot start is reported only if there is a command to run", async () => {
   using directory = temporaryDirectory();
   await using daemon = await host.serve(distrilock, ["--directory", directory.path]);
