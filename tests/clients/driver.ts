@@ -61,6 +61,7 @@ export interface Message {
   readonly message: string;
   readonly token: number;
   readonly key: string;
+  readonly isNew: boolean;
   readonly ran: boolean;
   readonly skipped: string | undefined;
   readonly held: boolean;

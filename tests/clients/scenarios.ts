@@ -669,7 +669,8 @@ scenario(
       await dropped;
       relay.cut();
 
-      equal((await request.succeeds()).token, token);
+      const lease = await request.succeeds();
+      deepEqual([lease.token, lease.isNew], [token, true]);
     }
   },
 );

@@ -164,8 +164,6 @@ const SERVER_ROWS: readonly Row[] = [
         stores: [...LOCAL, "postgres", ...ETCD],
         keeps: ALL_BUT_LEADERS,
         takeovers: 1,
-        // Half of the 20 s that a holder survives, so that a slower host keeps its locks too.
-        pauseMs: { max: 10_000 },
         runsAlone: true,
         prepare: async (deployment, note) => note(await fill(deployment)),
         inject: takeOver,

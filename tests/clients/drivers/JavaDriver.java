@@ -65,7 +65,7 @@ public final class JavaDriver {
       case "lease", "restore", "attempt" -> {
         Lease lease = lease(request);
         held.put(request.number("id"), lease);
-        return Map.of("token", lease.token(), "key", lease.id().key());
+        return Map.of("token", lease.token(), "key", lease.id().key(), "isNew", lease.isNew());
       }
       case "check" -> {
         return Map.of("held", ((HeldLock) held.get(target)).isHeld());

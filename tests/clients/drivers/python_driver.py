@@ -125,7 +125,7 @@ class Driver:
 
     async def lease(self, id, name, **options):
         lease = self.held[id] = await self.client.lease(name, **options)
-        return {"token": lease.token, "key": lease.key}
+        return {"token": lease.token, "key": lease.key, "isNew": lease.is_new}
 
     async def restore(self, id, name, key):
         lease = self.held[id] = await self.client.restore_lease(name, key)

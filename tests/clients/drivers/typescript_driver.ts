@@ -93,7 +93,7 @@ const OPERATIONS: Record<string, (request: Request, signal: AbortSignal) => Prom
   async lease({ id, name, ttlMs, waitMs, key, attempt, onlyNew }, signal) {
     const lease = await client.lease(name, { ttl: ttlMs, wait: waitMs, key, attempt, onlyNew, signal });
     held.set(id, lease);
-    return { token: lease.token, key: lease.key };
+    return { token: lease.token, key: lease.key, isNew: lease.isNew };
   },
   async restore({ id, name, key }) {
     const lease = await client.restoreLease(name, key);

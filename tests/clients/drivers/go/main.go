@@ -38,6 +38,7 @@ type response struct {
 	Message string `json:"message,omitempty"`
 	Token   int64  `json:"token,omitempty"`
 	Key     string `json:"key,omitempty"`
+	IsNew   bool   `json:"isNew,omitempty"`
 	Ran     *bool  `json:"ran,omitempty"`
 	Skipped string `json:"skipped,omitempty"`
 	Held    *bool  `json:"held,omitempty"`
@@ -85,7 +86,7 @@ func (d *driver) execute(ctx context.Context, req request) (response, error) {
 			return response{}, err
 		}
 		d.held.Store(req.ID, lease)
-		return response{Token: lease.Token(), Key: lease.Key()}, nil
+		return response{Token: lease.Token(), Key: lease.Key(), IsNew: lease.IsNew()}, nil
 	}
 	switch req.Op {
 	case "acquire":

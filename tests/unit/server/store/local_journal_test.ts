@@ -5,6 +5,7 @@ import { compatible, MODES } from "../../../../client/protocol/modes.ts";
 import { isDirectoryDamaged, runRepair } from "../../../../server/cli/repair.ts";
 import { readConfig } from "../../../../server/config/config.ts";
 import { openFile, RecordFile } from "../../../../server/store/directory/local/files.ts";
+import type { SessionId } from "../../../../server/lock/commands.ts";
 import { UNSYNCED_GRACE_MS_MAX } from "../../../../server/store/directory/local/journal.ts";
 import { JobStore } from "../../../../server/jobs/records.ts";
 import { pathOf } from "../../../../server/store/directory/local/owner.ts";
@@ -484,6 +485,40 @@ Deno.test("[I-23] a compaction copies many sessions in batches, and keeps what c
   deepEqual(locks.filter((lock) => !second.holds(lock)), []);
   deepEqual(released.filter((lock) => second.holds(lock)), []);
   deepEqual([second.resume(changed), second.resume(ended)], [true, false]);
+});
+
+Deno.test("[I-23] a compaction that a kill interrupts has added only real changes to the journal", async () => {
+  using fixture = new StoreFixture();
+  const first = await fixture.restart();
+  const sessions = Array.from({ length: 700 }, (_, index) => ({ id: `s${index}`, graceMs: GRACE_MS }));
+  const locks = sessions.map((session) => first.grant(session.id, { session }));
+  const path = pathOf(fixture.directory, "journal");
+  const reason = "x".repeat(1_500_000);
+  while (!existsSync(`${path}.new`)) first.release(first.grant("big", { session: RESUMABLE, reason }));
+  const bytes = Deno.statSync(path).size;
+
+  // This change is still uncommitted when the first copies are made, as when a lock expires just then.
+  first.store.table.endSession(sessions[0]!.id as SessionId, 0);
+  fixture.pass(1);
+
+  ok(Deno.statSync(`${path}.new`).size > 10_000);
+  ok(Deno.statSync(path).size < bytes + 1_000);
+  const second = await fixture.restart();
+  deepEqual(locks.filter((lock) => !second.holds(lock)), [locks[0]]);
+});
+
+Deno.test("[I-20] an idempotency key needs no sync of its own, unlike the rows of other maps", async () => {
+  using fixture = new StoreFixture();
+  const disk = new FaultyDisk();
+  const { store } = await fixture.restart(disk);
+  const syncsFor = (map: "idempotency" | "doubledutch") => {
+    const before = disk.syncs;
+    store.map(map).set("key", {});
+    store.commit();
+    return disk.syncs - before;
+  };
+
+  deepEqual([syncsFor("idempotency"), syncsFor("doubledutch")], [0, 1]);
 });
 
 Deno.test("[I-21] a line that a power failure tears just after a compaction is not damage", async () => {
