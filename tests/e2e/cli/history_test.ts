@@ -105,7 +105,9 @@ Deno.test("[P-135] a cluster's history spans a failover, and names a daemon that
 });
 
 Deno.test("a daemon serves locks although its history cannot start", async () => {
-  await using daemon = await startDaemonProcess({ permissions: ["--deny-read=server/history"] });
+  // The bundle does not read its worker from that folder.
+  const main = `${import.meta.dirname}/../../../server/main.ts`;
+  await using daemon = await startDaemonProcess({ main, permissions: ["--deny-read=server/history"] });
   await eventually(
     "the daemon logs a warning",
     () => daemon.log.some(({ event }) => event === "history.failed"),
