@@ -44,7 +44,7 @@ func (c *Client) AcquireLease(ctx context.Context, name string, ttl time.Duratio
 		keys.AttemptID = randomKey()
 	}
 	if o.key != nil {
-		// The idempotency key tells this call's retries from other users of the key. A generated key has none.
+		// The idempotency key tells this call's retries from other users of a key that the caller has chosen.
 		keys.Key, keys.IdempotencyKey, keys.OnlyNew = *o.key, randomKey(), o.onlyNew
 	}
 	ctx, cancel := o.limit(ctx)

@@ -72,7 +72,8 @@ export class Administration {
     const locks = session?.locks ?? sessions.leaseRegistry.find(kicked) ??
       refuse("SESSION_GONE", `Session "${kicked}" was not found.`);
     sessions.audit("session.kick", { ...auditFields(caller), kicked, kickedClient: locks.client, reason });
-    const [why, by] = [`kicked: ${reason}`, callerText(caller.access, caller.client)];
+    const why = `kicked: ${reason}`;
+    const by = callerText(caller.access, caller.client);
     batch(() => {
       if (!session) return sessions.leaseRegistry.terminate(locks, why, by);
       // A client that kicks its own session could not receive the response afterwards.

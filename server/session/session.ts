@@ -148,7 +148,8 @@ export class Session implements Timed, Caller {
     // A drain refuses waits itself, and a watch never completes.
     this.#executingRequest = op === "acquire" || op === "convert" || op === "watch" ? undefined : id;
     this.#sessions.dispatch(this, command);
-    if (this.#executingRequest !== undefined) this.trackResponse(id);
+    const isPending = this.#executingRequest !== undefined;
+    if (isPending && this.responseDeadlineMs === Infinity) this.pendingResponses.add(id);
   }
 
   /** Releases a lock whose grant will never reach the client. Produces no response. */
@@ -182,11 +183,6 @@ export class Session implements Timed, Caller {
   responded(request: number): void {
     if (request === this.#executingRequest) this.#executingRequest = undefined;
     if (this.pendingResponses.size > 0) this.pendingResponses.delete(request);
-  }
-
-  /** Makes a drain wait for the response to this request. */
-  trackResponse(request: number): void {
-    if (this.responseDeadlineMs === Infinity) this.pendingResponses.add(request);
   }
 
   /** Backpressure: a promise to await before reading more commands. See `Store.backlogOf`. */

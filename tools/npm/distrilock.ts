@@ -5,7 +5,8 @@
  *
  * @module
  */
-import { writeSync } from "node:fs";
+import { statSync, writeSync } from "node:fs";
+import { isAbsolute } from "node:path";
 import { needsWorker, startWorker } from "../../client/cli/spawn_thread.ts";
 import { VERSION_LINE } from "../../client/cli/version.ts";
 
@@ -13,6 +14,8 @@ import { VERSION_LINE } from "../../client/cli/version.ts";
 declare function require(path: "node:worker_threads"): typeof import("node:worker_threads");
 declare function require(path: "node:module"): { enableCompileCache?(directory: string): unknown };
 declare function require(path: "./launcher.cjs"): typeof import("./launcher.ts");
+
+const WRITABLE_BY_OTHERS = 0o002;
 
 // Without a listener, SIGUSR1 makes Node open a debugger that any local user can connect to.
 if (globalThis.process.platform !== "win32") globalThis.process.on("SIGUSR1", () => {});
@@ -38,9 +41,24 @@ if (isHook && (tool === "claude" || tool === "codex" || tool === "gemini")) {
  * where another user could plant code. Node ignores a directory that it cannot use.
  */
 function cacheCompiledCode(): void {
-  const { XDG_CACHE_HOME, LOCALAPPDATA, HOME } = globalThis.process.env;
-  const caches = XDG_CACHE_HOME || LOCALAPPDATA || (HOME && `${HOME}/.cache`);
-  if (caches) require("node:module").enableCompileCache?.(`${caches}/distrilock`);
+  const { XDG_CACHE_HOME = "", LOCALAPPDATA = "", HOME = "" } = globalThis.process.env;
+  const base = [XDG_CACHE_HOME, LOCALAPPDATA, HOME].find((path) => isAbsolute(path));
+  if (base === undefined || !isOwnDirectory(base)) return;
+  require("node:module").enableCompileCache?.(
+    base === HOME ? `${HOME}/.cache/distrilock` : `${base}/distrilock`,
+  );
+}
+
+/** False under `sudo -E`, which keeps another user's home, and in a container with `HOME=/tmp`. */
+function isOwnDirectory(path: string): boolean {
+  const user = globalThis.process.geteuid?.();
+  try {
+    const { uid, mode } = statSync(path);
+    return user === undefined || (uid === user && (mode & WRITABLE_BY_OTHERS) === 0);
+  } catch {
+    // The CLI works without a cache.
+    return false;
+  }
 }
 
 function printVersion(): void {

@@ -31,20 +31,24 @@ export function leaseRoutes(context: HttpContext): Routes {
   return {
     "POST /v1/locks": (request) => acquire(request, context),
     "GET /v1/locks/:lock": (request) => {
-      const [holder, leaseId] = [keyHolderOf(request), leaseIdOf(request)];
+      const holder = keyHolderOf(request);
+      const leaseId = leaseIdOf(request);
       return stateResponse(leases.get(holder, { leaseId }));
     },
     "DELETE /v1/locks/:lock": (request) => {
-      const [holder, release] = [keyHolderOf(request), readById(request, "release", releaseFields)];
+      const holder = keyHolderOf(request);
+      const release = readById(request, "release", releaseFields);
       return json({ lock: inBatch(batch, () => leases.release(holder, release)) });
     },
     "POST /v1/locks/:lock/renew": (request) => {
-      const [holder, renewal] = [keyHolderOf(request), readById(request, "renew")];
+      const holder = keyHolderOf(request);
+      const renewal = readById(request, "renew");
       return stateResponse(inBatch(batch, () => leases.renew(holder, renewal)));
     },
     "POST /v1/locks/:lock/convert": (request) => convert(request, context),
     "POST /v1/locks/:lock/verify": async (request) => {
-      const [holder, leaseId] = [keyHolderOf(request), leaseIdOf(request)];
+      const holder = keyHolderOf(request);
+      const leaseId = leaseIdOf(request);
       const { token, ...fields } = request.bodyFields();
       // Rejects unknown fields.
       readRest("verify", fields, { lock: 1 });
@@ -52,7 +56,8 @@ export function leaseRoutes(context: HttpContext): Routes {
       return json({ lock: leaseId, token: await inBatch(batch, () => leases.verify(holder, reference)) });
     },
     "PUT /v1/locks/:lock/value": (request) => {
-      const [holder, change] = [keyHolderOf(request), readById(request, "set")];
+      const holder = keyHolderOf(request);
+      const change = readById(request, "set");
       const { id, state } = inBatch(batch, () => leases.setValue(holder, change));
       return json({ lock: id, version: state.version });
     },
@@ -229,7 +234,8 @@ async function acquire(request: HttpRequest, context: HttpContext): Promise<Http
 /** Converts a lock. A pending conversion is cancelled if the client disconnects. */
 async function convert(request: HttpRequest, context: HttpContext): Promise<HttpResponse> {
   const { limits, leases, batch } = context;
-  const [holder, command] = [keyHolderOf(request), readById(request, "convert")];
+  const holder = keyHolderOf(request);
+  const command = readById(request, "convert");
   const wait = readRestWait(command.wait, limits.httpWaitMsMax);
   request.confirmWithinMs = WAIT_SLACK_MS;
   const pending = inBatch(batch, () => leases.convert(holder, { ...command, wait }));

@@ -7,7 +7,7 @@
  * |---|---|---|
  * | `acquire` | the acquire permission | Grants a lease, waits for it, or returns the one that the key has |
  * | `withdraw` | | Undoes an acquire whose response will not reach its client |
- * | `get` | | Describes the lease |
+ * | `get`; `getCurrent` | nothing; token | Describes the lease |
  * | `confirm` | token | Raises the version, which rejects all earlier requests |
  * | `renew` | token; to shorten, the version | Restarts the TTL |
  * | `startAttempt` | a current attempt number | Replaces the tokens |
@@ -17,7 +17,10 @@
  * | `cancel` | | Ends the key's wait |
  *
  * A token is optional until the lease has an attempt. Each operation completes within the call, unless it
- * returns a {@link Pending}. Call it in a batch, and expect a {@link Refusal}.
+ * returns a {@link Pending}. An operation that changes a lease must be called in a batch. All can throw a
+ * {@link Refusal}.
+ *
+ * For the protocols that we emulate, `follow`, `hasEnded` and `derive` give information and change nothing.
  *
  * @module
  */

@@ -4,7 +4,7 @@
  * A key has no `Session`. It has only the table's record of a session, which exists for as long as the key
  * holds or awaits a lease. That record gives the key its quotas, its place in deadlock detection and in the
  * journal, and the id by which operators see and kick it. A lease is a lock in that record, so the
- * table's map of sessions is the only index.
+ * table's map of sessions finds it.
  *
  * @module
  */

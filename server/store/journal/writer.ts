@@ -40,8 +40,9 @@ export interface JournalWriterOptions {
   readonly timers: Timers;
   /** The journal's time at monotonic zero. */
   readonly epochMs: number;
-  /** List all sessions, and all locks and waits of the daemon. */
+  /** Lists all sessions of the daemon. */
   readonly sessions: () => Iterable<SessionLocks>;
+  /** Lists all locks and waits of the daemon. */
   readonly requests: () => Iterable<LockRequest>;
   /** The rows that the journal already contains. */
   readonly maps?: Map<MapName, Map<string, unknown>>;
@@ -141,7 +142,10 @@ export class JournalWriter implements TableJournal {
     const { id, client, graceMs, sinceMs } = session;
     if (graceMs === 0 && !this.#recordsAll) return;
     // A lease key is saved only with its first lock, so that a refused request writes nothing.
-    if (session.isLeaseKey) return void this.#track(session, undefined, false);
+    if (session.isLeaseKey) {
+      this.#track(session, undefined, false);
+      return;
+    }
     const { digest, subject, account, isConnectionless, proxy, isJobsOnly } = params;
     const saved: SavedSession = {
       client,

@@ -161,7 +161,7 @@ Deno.test("the thread for a command starts before the CLI loads, and detects a r
   deepEqual(await host.run(distrilock, args), { code: 128 + 35, output: "", errors: "" });
 });
 
-Deno.test("on Node 24, the CLI caches its code in the user's directory, and works without one", async () => {
+Deno.test("on Node 24, the CLI caches its code only in a directory of its user, and works without one", async () => {
   const [{ node24 }, temporary] = [await openToolbox(), Deno.makeTempDirSync({ dir: root })];
   const run = async (env: Record<string, string>) => {
     const { code, errors } = await host.run(node24!, [distrilock, "ls", "--help"], {
@@ -170,8 +170,15 @@ Deno.test("on Node 24, the CLI caches its code in the user's directory, and work
     });
     deepEqual([code, errors], [0, ""]);
   };
-  for (const HOME of ["", "/dev/null"]) await run({ HOME });
-  await run({ HOME: `${root}/ana` });
+  for (const name of ["ana", "caches"]) Deno.mkdirSync(`${root}/${name}`);
+  Deno.chmodSync(temporary, 0o1777);
+  for (const HOME of ["", "/dev/null", `${temporary}/missing`, temporary]) await run({ HOME });
+  if (Deno.uid() === 0) {
+    Deno.chmodSync(temporary, 0o755);
+    Deno.chownSync(temporary, 65_534, 65_534);
+    await run({ HOME: temporary });
+  }
+  await run({ HOME: `${root}/ana`, XDG_CACHE_HOME: "~/.cache" });
   await run({ XDG_CACHE_HOME: `${root}/caches` });
 
   for (const cache of [`${root}/ana/.cache/distrilock`, `${root}/caches/distrilock`]) {
