@@ -13,7 +13,6 @@
  */
 import { AsyncLocalStorage } from "node:async_hooks";
 import { Buffer } from "node:buffer";
-import { setImmediate } from "node:timers/promises";
 import { errorAsFalse } from "../api/compat/double_dutch.ts";
 import type { HandlerFactory, Protocols } from "../api/protocol_handler.ts";
 import { problemResponse } from "../api/rest/problem.ts";
@@ -257,7 +256,12 @@ export class HttpServer {
    * commit, and run back to back while the CPU's caches are warm, which takes a quarter less time.
    */
   #endOfTurn(): Promise<void> {
-    return this.#turn ??= setImmediate().then(() => this.#turn = undefined);
+    return this.#turn ??= new Promise((resolve) =>
+      setImmediate(() => {
+        this.#turn = undefined;
+        resolve();
+      })
+    );
   }
 
   /** Holds a response until the journal has confirmed it, or replaces it by "unavailable". */

@@ -237,7 +237,7 @@ export class Sessions {
       & Pick<Session, "id" | "client" | "graceMs">
       & Pick<OpenOptions, "isJobsOnly">,
   ): Session {
-    const { id, client, access: { subject, account }, transport, graceMs, proxy, isJobsOnly } = fields;
+    const { id, client, access: { subject, account }, graceMs, proxy, isJobsOnly } = fields;
     const secret = graceMs > 0 ? new Secret(this.#options.newSecret()) : undefined;
     const locks = this.store.table.openSession(id, client, this.clock.now(), {
       graceMs,

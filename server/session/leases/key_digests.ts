@@ -15,6 +15,8 @@ import type { KeyHolder } from "./lease.ts";
 const DIGEST_LENGTH = 32;
 /** Enough for the leases that are renewed or released within moments. A hash costs a fifth of a lock. */
 const RECENT_KEYS_MAX = 2_048;
+/** DoubleDutch's clients can send a wrong key of any length. */
+const RECENT_KEY_LENGTH_MAX = 255;
 
 export class KeyDigests {
   readonly #secret: Uint8Array;
@@ -34,8 +36,9 @@ export class KeyDigests {
   sessionIdOf({ access: { subject }, key }: KeyHolder): SessionId {
     const recent = this.#recent.get(key);
     if (recent?.subject === subject) return recent.id;
-    if (this.#recent.size >= RECENT_KEYS_MAX) this.#recent = new Map();
     const id = this.derive(["session", subject, key]) as SessionId;
+    if (key.length > RECENT_KEY_LENGTH_MAX) return id;
+    if (this.#recent.size >= RECENT_KEYS_MAX) this.#recent = new Map();
     this.#recent.set(key, { subject, id });
     return id;
   }

@@ -12,6 +12,7 @@ import {
   type Pending,
   type Requester,
 } from "../../../../server/session/leases/leases.ts";
+import { countCalls } from "../../../support/count_calls.ts";
 import { PartialAccess } from "../../../support/daemon/partial_access.ts";
 import { SessionFixture } from "../../../support/daemon/session_fixture.ts";
 import { refusedAs } from "../../../support/refusals.ts";
@@ -157,6 +158,14 @@ Deno.test("[P-147] a reused key starts above every version of its earlier lease,
 
   ok(next.state.version > version);
   throws(() => fixture.leases.release(ANA, { leaseId }), refusedAs("NOT_HELD"));
+});
+
+Deno.test("[I-11] a long wrong key is not remembered", async () => {
+  using fixture = new SessionFixture();
+  const insertionsFor = (key: string) =>
+    countCalls(Map.prototype, "set", () => equal(fixture.leases.unlock({ ...ANA, key }, "x"), false));
+
+  deepEqual([await insertionsFor("k".repeat(255)), await insertionsFor("k".repeat(256))], [1, 0]);
 });
 
 Deno.test("[H-8] a lease id has one spelling", () => {
