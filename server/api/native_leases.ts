@@ -33,6 +33,7 @@ export class NativeLeases {
   readonly #channel: Channel;
   /** The acquires that have no response yet, by id. */
   readonly #waits = new Map<number, Pending<Grant>>();
+  #isClosed = false;
 
   constructor(options: NativeLeasesOptions, channel: Channel) {
     this.#options = options;
@@ -62,9 +63,14 @@ export class NativeLeases {
     return this.#waits.has(id);
   }
 
-  /** Cancels all waits, because the connection has closed. */
+  /**
+   * Cancels all waits, because the connection has closed. That happens in a later batch. Otherwise it could
+   * grant a lock to the connection's own session, which is in the middle of ending or moving.
+   */
   close(): void {
-    for (const wait of this.#waits.values()) wait.cancel();
+    this.#isClosed = true;
+    if (this.#waits.size === 0) return;
+    void this.#channel.defer(() => this.#waits.forEach((wait) => wait.cancel()));
   }
 
   #acquire({ access, client, key }: KeyHolder, request: Checked<"lease">): void {
@@ -83,7 +89,7 @@ export class NativeLeases {
         send();
       });
     outcome.result.then(
-      (grant) => respond(() => this.#sendGrant(id, grant)),
+      (grant) => respond(() => this.#isClosed ? leases.withdraw(grant) : this.#sendGrant(id, grant)),
       (error) => respond(() => this.#send(id, errorFrame(id, faultOf(error)), WAIT_SLACK_MS)),
     );
   }

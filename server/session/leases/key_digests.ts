@@ -7,6 +7,7 @@
  * @module
  */
 import { createHash } from "node:crypto";
+import { KEY_LENGTH_MAX } from "../../../client/protocol/limits.ts";
 import type { SessionId } from "../../lock/commands.ts";
 import { withoutLeadingDash } from "../../runtime/random_string.ts";
 import type { KeyHolder } from "./lease.ts";
@@ -15,8 +16,6 @@ import type { KeyHolder } from "./lease.ts";
 const DIGEST_LENGTH = 32;
 /** Enough for the leases that are renewed or released within moments. A hash costs a fifth of a lock. */
 const RECENT_KEYS_MAX = 2_048;
-/** DoubleDutch's clients can send a wrong key of any length. */
-const RECENT_KEY_LENGTH_MAX = 255;
 
 export class KeyDigests {
   readonly #secret: Uint8Array;
@@ -37,7 +36,8 @@ export class KeyDigests {
     const recent = this.#recent.get(key);
     if (recent?.subject === subject) return recent.id;
     const id = this.derive(["session", subject, key]) as SessionId;
-    if (key.length > RECENT_KEY_LENGTH_MAX) return id;
+    // DoubleDutch's clients can send a wrong key of any length.
+    if (key.length > KEY_LENGTH_MAX) return id;
     if (this.#recent.size >= RECENT_KEYS_MAX) this.#recent = new Map();
     this.#recent.set(key, { subject, id });
     return id;

@@ -1,7 +1,9 @@
 // What the key of a lease shares with a session, although it has none: operators see and kick it, revocations
 // apply to it, and its journal records and fingerprints are those of earlier releases.
 import { deepEqual, equal, match, ok, rejects, throws } from "node:assert/strict";
+import { setTimeout as sleep } from "node:timers/promises";
 import { decodeRequest } from "../../../../client/protocol/codec.ts";
+import { NativeHandler } from "../../../../server/api/native.ts";
 import { acquireOverHttp } from "../../../../server/api/rest/leases.ts";
 import { HttpRequest, readRestAcquire } from "../../../../server/api/rest/request.ts";
 import { NO_AUTHENTICATION, OPEN_ACCESS } from "../../../../server/auth/access.ts";
@@ -163,7 +165,7 @@ Deno.test("[P-147] a reused key starts above every version of its earlier lease,
 Deno.test("[I-11] a long wrong key is not remembered", async () => {
   using fixture = new SessionFixture();
   const insertionsFor = (key: string) =>
-    countCalls(Map.prototype, "set", () => equal(fixture.leases.unlock({ ...ANA, key }, "x"), false));
+    countCalls(Map.prototype, "set", () => Promise.resolve(fixture.leases.unlock({ ...ANA, key }, "x")));
 
   deepEqual([await insertionsFor("k".repeat(255)), await insertionsFor("k".repeat(256))], [1, 0]);
 });
@@ -226,6 +228,51 @@ Deno.test("[H-7] an HTTP client that has already disconnected gets no lease", as
   await rejects(acquireOverHttp(http, context as never, command, { key: "k" }), refusedAs("CANCELLED"));
 
   equal(fixture.sessions.size, 0);
+});
+
+/** Opens a native connection whose deferred work runs only when the test says so. */
+function connectNative({ sessions, leases }: SessionFixture) {
+  const deferred: (() => void)[] = [];
+  const channel = { peer: "test", admit() {}, send() {}, defer: (work: () => void) => deferred.push(work) };
+  const limits = { frameBytesMax: 1_000, locksPerSessionMax: 10 };
+  const options = { sessions, leases, server: { name: "test", version: "0" }, limits, heartbeatMs: 0 };
+  const handler = new NativeHandler(options, channel as never);
+  let id = 0;
+  const send = (request: object) => handler.receive(JSON.stringify({ id: ++id, ...request }));
+  send({ op: "hello", version: 1 });
+  const runDeferred = async () => {
+    do {
+      await sleep(0);
+      deferred.shift()?.();
+    } while (deferred.length > 0);
+  };
+  return { handler, send, runDeferred };
+}
+
+Deno.test("[P-112] a connection can close while its session waits behind its own lease request", async () => {
+  using fixture = new SessionFixture();
+  grant(fixture, BOB, "x", { mode: "PR" });
+  const { handler, send, runDeferred } = connectNative(fixture);
+  send({ op: "lease", name: "x", key: "k", ttl: 1_000 });
+  send({ op: "acquire", name: "x", mode: "PR" });
+
+  handler.onClose();
+  await runDeferred();
+
+  deepEqual([fixture.table.lockCount, fixture.table.waiterCount], [1, 0]);
+});
+
+Deno.test("[P-112] a lease that is granted just as its connection closes is released", async () => {
+  using fixture = new SessionFixture();
+  const { handler, send, runDeferred } = connectNative(fixture);
+  send({ op: "acquire", name: "x" });
+  send({ op: "lease", name: "x", key: "k", ttl: 1_000 });
+
+  handler.onClose();
+  equal(fixture.table.lockCount, 1);
+  await runDeferred();
+
+  equal(fixture.table.lockCount, 0);
 });
 
 Deno.test("a server without a successor grants no lease once it drains", () => {
