@@ -96,6 +96,20 @@ Deno.test("[I-1] [I-23] a lock that expires during a restore ends in the journal
   deepEqual(held.map(({ token }: { token: number }) => token), [successor.token]);
 });
 
+Deno.test("[P-112] [P-59] a restored lease is not new, and has the value that its holder has set", async () => {
+  await using cluster = new TestCluster();
+  const [first, second] = [await cluster.start(), await cluster.start()];
+  const headers = { "distrilock-key": "chosen" };
+  const { lock, version } = await first.rest.acquire({ name: "report", ttl: "10m" }, { headers });
+  await first.rest.request(`PUT /v1/locks/${lock}/value`, { headers, body: { value: "half done", version } });
+
+  await first.daemon.drain();
+  await untilReady(second.rest);
+
+  const { body } = await second.rest.request("POST /v1/locks", { headers, body: { name: "report" } });
+  deepEqual([body.lock, body.new, body.value?.text], [lock, false, "half done"]);
+});
+
 Deno.test("[I-23] leases are taken over in slices, and expire only once all of them are known", async () => {
   await using cluster = new TestCluster();
   const [first, second] = [await cluster.start(), await cluster.start()];

@@ -217,6 +217,22 @@ Deno.test("[P-59] a holder sees the value that it has set, until it reads the na
   equal((await leases.convert(ANA, { ...versioned(), mode: "EX" }).result).value?.text, "theirs");
 });
 
+Deno.test("[P-152] a slow verify does not reveal the token of an attempt that has started meanwhile", async () => {
+  using fixture = new SessionFixture();
+  const { store, leases } = fixture;
+  const { id: leaseId } = grant(fixture, ANA, "x");
+  // On NFS, the response comes from a worker thread.
+  const verify = store.verify.bind(store);
+  let respond = () => {};
+  store.verify = (command) => respond = () => verify(command);
+  const verified = leases.verify(ANA, { leaseId });
+
+  leases.startAttempt(ANA, { name: "x", attempt: 1 });
+  respond();
+
+  await rejects(verified, refusedAs("STALE_TOKEN"));
+});
+
 Deno.test("[H-7] an HTTP client that has already disconnected gets no lease", async () => {
   using fixture = new SessionFixture();
   const http = new HttpRequest(new Request("http://localhost/v1/locks", { method: "POST" }), "127.0.0.1");
