@@ -44,15 +44,19 @@ func (c *Client) AcquireLease(ctx context.Context, name string, ttl time.Duratio
 		keys.AttemptID = randomKey()
 	}
 	if o.key != nil {
-		// The idempotency key tells this call's retries from other users of a key that the caller has chosen.
-		keys.Key, keys.IdempotencyKey, keys.OnlyNew = *o.key, randomKey(), o.onlyNew
+		keys.Key, keys.OnlyNew = *o.key, o.onlyNew
+	}
+	// The idempotency key tells this call's retries from other users of a key that the caller has chosen. Without
+	// a grace period it also stops a late copy of the request, because no resume closes the old connection.
+	if o.key != nil || o.grace == 0 {
+		keys.IdempotencyKey = randomKey()
 	}
 	ctx, cancel := o.limit(ctx)
 	defer cancel()
 	var l *Lease
 	err = c.withSession(ctx, o, func(s *session) error {
 		l, err = s.acquireLease(ctx, req, &keys)
-		if errors.Is(err, ErrLost) && !keys.KeyGenerated { // The next request is for another grant.
+		if errors.Is(err, ErrLost) && keys.IdempotencyKey != "" { // The next request is for another grant.
 			keys.IdempotencyKey = randomKey()
 		}
 		return s.explainDeadline(err, o.names(name))
@@ -98,7 +102,8 @@ func (s *session) acquireLease(ctx context.Context, req request, keys *leaseFiel
 			discardLocked(m, nil)
 			if keys.KeyGenerated { // The next request must not find the lease that is about to be released.
 				keys.Key = randomKey()
-			} else if keys.OnlyNew {
+			}
+			if keys.IdempotencyKey != "" && (keys.KeyGenerated || keys.OnlyNew) {
 				keys.IdempotencyKey = randomKey()
 			}
 			return nil, err

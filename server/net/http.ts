@@ -253,7 +253,7 @@ export class HttpServer {
 
   /**
    * Resolves once the runtime has delivered all requests that have arrived together. They then share one
-   * commit, and run back to back while the CPU's caches are warm, which takes a quarter less time.
+   * commit, and run back to back while the CPU's caches are warm.
    */
   #endOfTurn(): Promise<void> {
     return this.#turn ??= new Promise((resolve) =>

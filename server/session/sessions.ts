@@ -336,7 +336,7 @@ export class Sessions {
     // Only a client that can resume still expects its waits. Any other would never learn of a grant, which
     // would block the name until the session expires.
     const unresumable = [...this.all()].filter(({ graceMs, proxy }) => graceMs === 0 || proxy !== undefined);
-    const keys = this.leaseRegistry.idleKeys();
+    const keys = this.leaseRegistry.waitingOrEmptyKeys();
     this.store.table.refuseWaits([...unresumable.map(({ locks }) => locks), ...keys], SHUTTING_DOWN, now);
     for (const key of keys) this.leaseRegistry.closeIfEmpty(key);
     this.store.table.retryAll(now);

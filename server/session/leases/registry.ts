@@ -104,8 +104,8 @@ export class LeaseRegistry implements TableObserver {
     return forEachInSlices(this.#all(), (key) => this.#count(key), pause);
   }
 
-  /** Returns the keys that are waiting, or have no lease. */
-  idleKeys(): SessionLocks[] {
+  /** Returns the keys that need attention after a restore, because no request is left to wait for them. */
+  waitingOrEmptyKeys(): SessionLocks[] {
     return this.#all().filter((key) => key.waiterCount > 0 || key.isEmpty);
   }
 

@@ -22,8 +22,9 @@ final class LeaseAcquisition extends Operation<Call> {
     fields = new HashMap<>(common);
     fields.put("key", key);
     fields.put("keyGenerated", isKeyGenerated);
-    if (!isKeyGenerated) {
-      // Lets the server tell this call's retries from other users of the key.
+    // The idempotency key tells this call's retries from other users of a chosen key. Without a
+    // grace period it also stops a late copy, because no resume closes the old connection.
+    if (!isKeyGenerated || pool.settings.graceMs == 0) {
       fields.put("idempotencyKey", UUID.randomUUID().toString());
     }
   }
