@@ -103,9 +103,11 @@ function accessFile<T>(verb: "read" | "write", path: string, work: () => T): T {
   }
 }
 
-function contentText({ values, jobs }: BackupSummary): string {
+function contentText({ values, jobs, limits }: BackupSummary): string {
   const count = (number: number, noun: string) => `${number} ${noun}${number === 1 ? "" : "s"}`;
-  return `${count(values, "value")}, ${count(jobs, "job")} and the token floor`;
+  return `${count(values, "value")}, ${count(jobs, "job")}${
+    limits ? `, ${count(limits, "limit")}` : ""
+  } and the token floor`;
 }
 
 function heldText({ held, heldCount }: BackupSummary): string {

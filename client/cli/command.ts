@@ -54,7 +54,7 @@ export const COMMAND_GROUPS = {
   locking: "Take and use locks",
   jobs: "Run scheduled jobs and elect leaders",
   inspection: "Inspect locks",
-  unblocking: "Free stuck locks",
+  unblocking: "Intervene",
   setup: "Set up",
   operation: "Operate a server",
   recovery: "Back up and recover",

@@ -11,6 +11,7 @@ import { acquire, release, renew } from "./acquire.ts";
 import { backup, restore, resumeGrants } from "./backup.ts";
 import { history, top } from "./history.ts";
 import { jobs } from "./jobs.ts";
+import { limit } from "./limit.ts";
 import { lead, lock } from "./lock.ts";
 import { once } from "./once.ts";
 import { OUTPUT_OPTION } from "./output.ts";
@@ -101,7 +102,7 @@ const TREE_OPTION: OptionSpec = {
 
 const CHOICE_OPTIONS: readonly OptionSpec[] = [
   { name: "any", value: "N", help: "Acquire whichever N of the names are available first" },
-  { name: "slots", value: "N", help: "Use NAME as a semaphore with N slots (at most 1024)" },
+  { name: "slots", value: "N", help: "Use NAME as a semaphore with N slots (at most 10000)" },
   { name: "take", value: "N", help: "Acquire N semaphore slots atomically (default 1)" },
 ];
 
@@ -471,7 +472,7 @@ Writes DISTRILOCK_KEY (the lease key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the
     group: "inspection",
     operands: "[PATTERN]",
     summary: "List locks that have holders or waiters",
-    description: `Lists the server's locks with their holders and waiters.
+    description: `Lists the server's locks with their holders, waiters and limits.
 
 ${PATTERN_HELP}`,
     options: QUERY_OPTIONS,
@@ -668,6 +669,23 @@ ${PATTERN_HELP}`,
     run: breakLocks,
   },
   {
+    name: "limit",
+    group: "unblocking",
+    operands: "NAME [N]",
+    summary: "Lower or pause a semaphore without deploying its workers",
+    description:
+      `Lets at most N slots of the semaphore NAME be in use, whatever --slots its clients pass. With 0, pauses the semaphore. The limit applies at once, also to requests that are waiting, and stays until you clear it. It never raises the size, and never takes a slot from a holder. NAME is a literal name, not a pattern.
+
+Without N, shows the limit, or exits with 1 if there is none. "ls" shows all limits.`,
+    options: [{ name: "clear", help: "Remove the limit" }, ...QUERY_OPTIONS],
+    examples: [
+      ["distrilock limit api 3", "Let only three workers call the API"],
+      ["distrilock limit api 0", "Start no more calls"],
+      ["distrilock limit api --clear", "Return to the size that the workers request"],
+    ],
+    run: limit,
+  },
+  {
     name: "kick",
     group: "unblocking",
     operands: "SESSION --reason TEXT",
@@ -695,7 +713,7 @@ ${PATTERN_HELP}`,
     operands: "FILE",
     summary: "Save a running server's data to a file",
     description:
-      "Saves the values, job records and fencing token floor of any store. Held locks are listed but not saved. FILE is replaced only once the new backup is complete. Requires the admin permission.",
+      "Saves the values, job records, limits and fencing token floor of any store. Held locks are listed but not saved. FILE is replaced only once the new backup is complete. Requires the admin permission.",
     options: QUERY_OPTIONS,
     examples: [["distrilock backup locks.backup", "Back up a server or a cluster"]],
     run: backup,

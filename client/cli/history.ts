@@ -6,11 +6,17 @@
 import type { Client } from "../typescript/client.ts";
 import { LockError } from "../typescript/errors.ts";
 import { durationText, MS_BY_UNIT } from "../protocol/duration.ts";
-import { HISTORY_OUTCOMES } from "../protocol/history.ts";
+import { HISTORY_OUTCOMES, isLimitChange } from "../protocol/history.ts";
 import { LIST_NAMES_MAX } from "../protocol/limits.ts";
-import type { HistoryCoverage, HistoryEntry, HistoryPage, NameRanking } from "../protocol/messages.ts";
+import type {
+  HistoryBlocker,
+  HistoryCoverage,
+  HistoryEntry,
+  HistoryPage,
+  NameRanking,
+} from "../protocol/messages.ts";
 import { escapeName, NamePattern } from "../protocol/pattern.js";
-import { clientText } from "../protocol/text.ts";
+import { clientText, limitText } from "../protocol/text.ts";
 import { isTimeOfDay, localDate, parsePastTime } from "../protocol/time.ts";
 import { type ParsedArgs, UsageError } from "./command.ts";
 import { age, printMessage, printResult, table, type TableOptions } from "./output.ts";
@@ -187,19 +193,22 @@ function historyTable(page: HistoryPage, name: string | undefined, options: Tabl
   const timeOf = (ms: number) => timeText(ms, options.nowMs, options.isWide);
   const rows = entries.map((entry): Row => {
     const { requested, ended, waited, held, blocker, slot } = entry;
+    const NAME = hasOtherNames ? entry.name : "";
+    if (isLimitChange(entry)) {
+      const OUTCOME = entry.limit === undefined ? "limit cleared" : `limit set to ${entry.limit}`;
+      return { time: requested, NAME, CLIENT: entry.by, OUTCOME };
+    }
     const mode = slot === undefined ? entry.mode + (entry.tree ? " tree" : "") : `slot ${slot}`;
     return {
       time: requested,
-      NAME: hasOtherNames ? entry.name : "",
+      NAME,
       KIND: hasKinds ? entry.kind ?? "lock" : "",
       MODE: hasOtherModes || options.isWide ? mode : "",
       TOKEN: entry.token?.toString(),
       CLIENT: clientText(entry.client, entry.session),
       "CREATED BY": entry.creator && clientText(entry.creator),
       WAITED: waited > 0 ? elapsedText(waited) : "",
-      BLOCKER: blocker &&
-        clientText(blocker.client, blocker.session) +
-          (blocker.name === entry.name ? "" : ` on ${blocker.name}`),
+      BLOCKER: blocker && blockerText(blocker, entry.name),
       HELD: held === undefined ? "" : elapsedText(held),
       ENDED: ended === undefined ? "" : timeText(ended, requested, options.isWide),
       OUTCOME: outcomeText(entry),
@@ -214,6 +223,14 @@ function historyTable(page: HistoryPage, name: string | undefined, options: Tabl
     ...options,
     width: Infinity,
   });
+}
+
+function blockerText(
+  { name, client, session, limit, limitedBy }: HistoryBlocker,
+  blockedName: string,
+): string {
+  if (limit !== undefined) return limitText(limit, limitedBy);
+  return clientText(client, session) + (name === blockedName ? "" : ` on ${name}`);
 }
 
 /** Returns a row for each end and start of a server between two periods. */

@@ -44,7 +44,7 @@ import {
 } from "./lock_options.ts";
 import { checkNesting, describeEnclosing, findShared, withEnclosing } from "./nesting.ts";
 import { durationText } from "../protocol/duration.ts";
-import { describe, holderText, printMessage, quoteNames } from "./output.ts";
+import { describe, holderText, isLimited, printMessage, quoteNames } from "./output.ts";
 import {
   type ClientOptions,
   LOCK_CONNECT_TIMEOUT_MS,
@@ -481,7 +481,7 @@ async function reportHolder(client: ConnectedClient, names: readonly string[]): 
       heldCount > 0 || external !== null || paths
     );
     const queued = reports.find(({ waiting: [first] }) => first && first.session !== client.session);
-    const report = held ?? queued;
+    const report = reports.find(isLimited) ?? held ?? queued;
     const what = report === undefined
       ? quoteNames(names)
       : `"${report.name}", ${holderText(report, client.now())}`;

@@ -17,7 +17,7 @@ import type {
   Party,
   PartyRef,
 } from "../protocol/messages.ts";
-import { clientText } from "../protocol/text.ts";
+import { clientText, limitText } from "../protocol/text.ts";
 import { type OptionSpec, type ParsedArgs, UsageError } from "./command.ts";
 
 /**
@@ -180,8 +180,8 @@ const PARTY_HEADINGS = [
 type PartyRow = { readonly [H in typeof PARTY_HEADINGS[number]]?: string | undefined };
 
 /**
- * Formats one row per holder and waiter, or an empty string if there are none. Fencing tokens are shown only
- * for a single lock or in wide format.
+ * Formats one row per limit, holder and waiter, or an empty string if there are none. Fencing tokens are
+ * shown only for a single lock or in wide format.
  */
 export function partyTable(states: readonly (NameState | NameReport)[], options: TableOptions): string {
   const { nowMs, isWide } = options;
@@ -209,10 +209,16 @@ export function partyTable(states: readonly (NameState | NameReport)[], options:
     count > 0 ? [{ NAME, STATE, CLIENT: `and ${count} more` }] : [];
   const externalRows = ({ name, external }: NameReport): PartyRow[] =>
     external === null ? [] : [{ NAME: name, STATE: "held", MODE: external, CLIENT: "another process" }];
+  const limitRows = ({ name, limit, limitedAt = nowMs, limitedBy }: NameState): PartyRow[] => {
+    if (limit === undefined) return [];
+    const STATE = limit === 0 ? "paused" : `limit ${limit}`;
+    return [{ NAME: name, STATE, FOR: age(nowMs - limitedAt), CLIENT: limitedBy }];
+  };
   const rows = states.flatMap((state) => {
     const { name, held, waiting, heldCount, waitingCount } = state;
     const { paths = [] } = "external" in state ? state : {};
     return [
+      ...limitRows(state),
       ...held.map((party) => partyRow(name, "held", party)),
       ...moreRow(name, "held", heldCount - held.length),
       ...("external" in state ? externalRows(state) : []),
@@ -222,6 +228,13 @@ export function partyTable(states: readonly (NameState | NameReport)[], options:
     ];
   });
   return table(PARTY_HEADINGS, rows, options);
+}
+
+/** Formats a name with its limit as a line, or returns an empty string if it has no limit. */
+export function limitLine({ name, limit, limitedAt = 0, limitedBy }: NameState, nowMs: number): string {
+  return limit === undefined
+    ? ""
+    : `${name} was ${limitText(limit, limitedBy)} ${age(nowMs - limitedAt)} ago\n`;
 }
 
 /** Says what a job's or a leader's request is doing, or else returns `state`. */
@@ -292,7 +305,8 @@ export function explanationText(names: readonly ExplainedName[], nowMs: number):
     return refs.length === 0 ? "" : ` ← ${[...new Set(blockers)].join(", ")}`;
   };
   const paths = names.flatMap(({ held }) => held).flatMap(({ path }) => path ?? []);
-  return names.map(({ name, subtree, held, waiting, heldCount, waitingCount, external }) => {
+  return names.map((state) => {
+    const { name, subtree, held, waiting, heldCount, waitingCount, external } = state;
     // A path lock is also listed under its ancestors, so show which path it is on.
     const modeText = ({ mode, path = name }: Party) =>
       path === name && !subtree ? mode : `${mode} on ${path}`;
@@ -321,7 +335,7 @@ export function explanationText(names: readonly ExplainedName[], nowMs: number):
       ...moreRow(waitingCount - waiting.length),
     ];
     const lines = layOut([0, 1, 2, 3].map((column) => rows.map((row) => row[column] ?? "")));
-    const title = subtree ? `path locks on ${name} and below` : name;
+    const title = subtree ? `path locks on ${name} and below` : limitLine(state, nowMs).trimEnd() || name;
     const isCovered = paths.some((path) => path.startsWith(`${name}/`) || name.startsWith(`${path}/`));
     const text = lines || (isCovered ? "not held itself, but a path above or below it is" : "free");
     return `${title}\n${text.replaceAll(/^/gm, "  ").trimEnd()}\n`;
@@ -428,9 +442,13 @@ function ordinal(position: number): string {
 
 /**
  * Describes a lock's holder as a sentence fragment, such as `held by billing-1@app3[4711] for 3m12s
- * (rebill)`. Falls back to the first waiter if there is no holder. `nowMs` is the daemon's current Unix time.
+ * (rebill)`. Falls back to the first waiter if there is no holder, and prefers a limit that lowers the size.
+ * `nowMs` is the daemon's current Unix time.
  */
 export function holderText(report: NameReport, nowMs: number = Date.now()): string {
+  if (isLimited(report)) {
+    return `${limitText(report.limit, report.limitedBy)}, with ${report.heldCount} in use`;
+  }
   const { held, heldCount, waiting, external, paths } = report;
   const [holder = paths?.[0]] = held;
   if (holder === undefined && external !== null) return "held by another process";
@@ -446,6 +464,11 @@ export function holderText(report: NameReport, nowMs: number = Date.now()): stri
     isKept(party, nowMs) ? `, kept for another ${age(party.keptUntil - nowMs)}` : "",
     heldCount > 1 ? ` and ${heldCount - 1} more` : "",
   ].join("");
+}
+
+/** Whether an operator's limit is below the size that a semaphore's clients request. */
+export function isLimited<S extends NameState>(state: S): state is S & { readonly limit: number } {
+  return (state.limit ?? Infinity) < (state.slots ?? 0);
 }
 
 function ownerText({ client, session, owner }: Party): string {

@@ -233,7 +233,8 @@ function readAcquire(reader: Reader, fields: Draft): Required<Omit<Checked<"acqu
   checkMinimumHold(read);
   const isPlain = names.length === 1 && mode === "EX" && !tree;
   if (slots !== undefined && !isPlain) {
-    throw new FieldFault("slots", 'requires a single name in mode EX, without "tree"');
+    const advice = names.length > 1 ? ". To combine two limits, nest one request in the other" : "";
+    throw new FieldFault("slots", `requires a single name in mode EX, without "tree"${advice}`);
   }
   if (take !== undefined) checkCount("take", take, slots ?? 0, "slots");
   if (any !== undefined) checkCount("any", any, tree || slots !== undefined ? 0 : names.length, "names");
@@ -367,6 +368,7 @@ const VALIDATORS = {
   limit: integer(1, LIST_NAMES_MAX),
   slots: integer(1, SLOTS_MAX),
   slot: integer(0, SLOTS_MAX - 1),
+  slotLimit: integer(0, SLOTS_MAX),
   mode(value, field) {
     const mode = typeof value === "string" ? parseMode(value) : undefined;
     if (mode !== undefined) return mode;
@@ -570,7 +572,7 @@ export function decodeServerMessage(text: string): ServerMessage | "ignored" | u
 
 function readError({ id, error }: Fields): ErrorResponse | undefined {
   if ((id !== null && !Number.isSafeInteger(id)) || !isFields(error)) return undefined;
-  const { code, message, blockedBy, cycle, lastResumeId, version } = error;
+  const { code, message, blockedBy, retryAfter, cycle, lastResumeId, version } = error;
   if (typeof code !== "string" || typeof message !== "string") return undefined;
   return {
     id: id as number | null,
@@ -579,6 +581,7 @@ function readError({ id, error }: Fields): ErrorResponse | undefined {
       code: isErrorCode(code) ? code : "INTERNAL",
       message,
       ...(isParties(blockedBy) ? { blockedBy } : {}),
+      ...(isWithin(retryAfter, 1, Number.MAX_SAFE_INTEGER) ? { retryAfter } : {}),
       ...(isParties(cycle) ? { cycle: cycle as readonly CycleParty[] } : {}),
       ...(isWithin(lastResumeId, 0, REQUEST_ID_MAX) ? { lastResumeId } : {}),
       ...(isWithin(version, 1, REQUEST_ID_MAX) ? { version } : {}),

@@ -52,6 +52,7 @@ type NumberType =
   | "limit"
   | "slots"
   | "slot"
+  | "slotLimit"
   | "wait"
   | "life"
   | "minimumHold"
@@ -219,8 +220,13 @@ export interface NameState {
   /** The total number of holders; with slots, the number of slots that are held. */
   readonly heldCount: number;
   readonly waitingCount: number;
-  /** The semaphore size. Absent if the name is not a semaphore. */
+  /** The largest size that a holder or waiter has requested. Absent if the name is not a semaphore. */
   readonly slots?: number;
+  /** An operator's limit on the slots in use. With 0, the semaphore is paused. */
+  readonly limit?: number;
+  /** When the limit was set, in Unix milliseconds, and by whom. */
+  readonly limitedAt?: number;
+  readonly limitedBy?: string;
 }
 
 /** The holders and waiters of a name, including external programs. */
@@ -350,7 +356,10 @@ export interface JobStart {
   readonly warning?: string | undefined;
 }
 
-/** A hold or a wait in the history. Timestamps are Unix milliseconds, and durations are milliseconds. */
+/**
+ * A hold, a wait or a change of a limit in the history. Timestamps are Unix milliseconds, and durations are
+ * milliseconds.
+ */
 export interface HistoryEntry extends PartyRef {
   readonly name: string;
   readonly mode: Mode;
@@ -378,18 +387,23 @@ export interface HistoryEntry extends PartyRef {
   /** Who blocked the request when it arrived. */
   readonly blocker?: HistoryBlocker | undefined;
   readonly outcome: HistoryOutcome;
-  /** Who broke the lock or terminated the session. */
+  /** With the outcome `limit-set`, the new limit. */
+  readonly limit?: number | undefined;
+  /** Who broke the lock, terminated the session or changed the limit. */
   readonly by?: string | undefined;
   /** The reason that `by` gave, or details of another outcome. */
   readonly why?: string | undefined;
 }
 
-/** A holder or, without a token, an earlier waiter. */
+/** A holder or, without a token, an earlier waiter. `session` is empty if only a limit was in the way. */
 export interface HistoryBlocker {
   readonly name: string;
   readonly session: string;
   readonly client?: ClientProfile | undefined;
   readonly token?: number | undefined;
+  /** Set if an operator's limit has lowered the size of the request's semaphore. */
+  readonly limit?: number | undefined;
+  readonly limitedBy?: string | undefined;
 }
 
 /** A time range, in Unix milliseconds, for which a result may lack entries. */
@@ -565,6 +579,8 @@ export interface ErrorBody {
   readonly message: string;
   /** With `BUSY` and `TIMEOUT`: up to {@link BLOCKED_BY_MAX} conflicting holders and waiters. */
   readonly blockedBy?: readonly Party[] | undefined;
+  /** With `BUSY` and `TIMEOUT`: the milliseconds until the blocking minimum holds have ended ([P-208]). */
+  readonly retryAfter?: number | undefined;
   /** With `DEADLOCK`: the wait cycle, starting with the rejected request. At most 100 entries. */
   readonly cycle?: readonly CycleParty[] | undefined;
   /** With `BAD_REQUEST` on a resume: the id of the latest resume. Retry with a greater id ([P-16]). */
@@ -612,6 +628,8 @@ export interface BackupSummary {
   readonly values: number;
   /** The number of job records. */
   readonly jobs: number;
+  /** The number of operators' limits. Absent if there are none. */
+  readonly limits?: number | undefined;
   /** The first 100 of the `heldCount` names that were locked. A restore only reserves them. */
   readonly held: readonly string[];
   readonly heldCount: number;

@@ -4,7 +4,7 @@
  * @module
  */
 
-/** Every outcome of a hold or a wait, with its description. */
+/** Every outcome of a hold or a wait, and the changes of a limit, with their descriptions. */
 export const HISTORY_OUTCOMES = {
   "held": "still held",
   "waiting": "still waiting",
@@ -28,6 +28,8 @@ export const HISTORY_OUTCOMES = {
   "superseded": "superseded by a newer request",
   "replaced": "replaced",
   "failed": "failed",
+  "limit-set": "limit set",
+  "limit-cleared": "limit cleared",
 } as const;
 
 /**
@@ -35,6 +37,11 @@ export const HISTORY_OUTCOMES = {
  * as `failed` or `timed-out` if its run did.
  */
 export type HistoryOutcome = keyof typeof HISTORY_OUTCOMES;
+
+/** Whether an entry records the change of an operator's limit, instead of a hold or a wait. */
+export function isLimitChange({ outcome }: { readonly outcome: HistoryOutcome }): boolean {
+  return outcome === "limit-set" || outcome === "limit-cleared";
+}
 
 /** The outcomes with which a holder loses its lock. */
 export const LOSS_OUTCOMES: readonly HistoryOutcome[] = [

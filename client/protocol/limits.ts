@@ -37,7 +37,7 @@ export const CYCLE_PARTIES_MAX = 100;
 /** Maximum number of locks in the `enclosing` of a request. */
 export const ENCLOSING_MAX = 16;
 
-/** Maximum number of holders, and of waiters, in a `who` response. Covers every slot of a semaphore. */
+/** Maximum number of holders, and of waiters, in a `who` response. A semaphore lists all of its holders. */
 export const WHO_PARTIES_MAX = 1_024;
 
 /** Maximum number of holders, and of waiters, per name in a `list` response. */
@@ -61,8 +61,11 @@ export const EXPLAIN_PARTIES_MAX = 100;
 /** Maximum number of distinct names in one acquire. */
 export const NAMES_PER_REQUEST_MAX = 256;
 
-/** Maximum number of slots in a semaphore. Snowflake-style ids have ten bits for the worker. */
-export const SLOTS_MAX = 1_024;
+/** Maximum number of slots in a semaphore, and the highest limit that an operator can set. */
+export const SLOTS_MAX = 10_000;
+
+/** Maximum number of semaphores that have an operator's limit. */
+export const LIMITED_NAMES_MAX = 10_000;
 
 /** Highest `priority` of a request. The lowest is its negative. */
 export const PRIORITY_MAX = 1_000;

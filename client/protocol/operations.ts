@@ -40,6 +40,9 @@ const NAME_STATE = {
   heldCount: "count",
   waitingCount: "count",
   slots: "count?",
+  limit: "count?",
+  limitedAt: "time?",
+  limitedBy: "text?",
 } as const satisfies FieldSchema;
 const NAME_REPORT = {
   ...NAME_STATE,
@@ -59,7 +62,7 @@ const LOCK_FIELDS = {
   any: "slots?",
   /** Makes the name a semaphore with this many slots. */
   slots: "slots?",
-  /** How many slots to take; absent: one. */
+  /** How many slots to take; absent: one. A request that takes all slots ignores an operator's limit. */
   take: "slots?",
   /** 0 = try once; a number = give up after that many ms; absent = wait without limit. */
   wait: "wait?",
@@ -443,6 +446,17 @@ export const OPERATIONS = {
       broken: "party[]",
     },
   },
+  /** Lowers the size of a semaphore for all requests, including those that are waiting ([P-207]). */
+  setLimit: {
+    fields: { name: "name", limit: "slotLimit" },
+    permission: "break",
+    response: {
+      /** The limit that this one replaces, if any. */
+      previous: "count?",
+    },
+  },
+  /** Removes the limit of a semaphore, if it has one. */
+  clearLimit: { fields: { name: "name" }, permission: "break", response: { previous: "count?" } },
   /** Returns the holders and waiters of one name. */
   who: {
     fields: { name: "name" },
@@ -458,7 +472,7 @@ export const OPERATIONS = {
       names: "explainedName[]",
     },
   },
-  /** Lists the names that sessions hold or wait for, in order of the names. */
+  /** Lists the names that are held, awaited or limited, in order of the names. */
   list: {
     fields: {
       /** Only names that begin with this text. */
@@ -723,10 +737,18 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     kept: "flag?",
     blocker: "historyBlocker?",
     outcome: "historyOutcome",
+    limit: "count?",
     by: "text?",
     why: "text?",
   },
-  historyBlocker: { name: "text", session: "text", client: "profile?", token: "token?" },
+  historyBlocker: {
+    name: "text",
+    session: "text",
+    client: "profile?",
+    token: "token?",
+    limit: "count?",
+    limitedBy: "text?",
+  },
   historyGap: { from: "time", to: "time", message: "text" },
   serverPeriod: { server: "text", from: "time", to: "time", state: "periodState" },
   historyBucket: { from: "time", holds: "count", waits: "count", failures: "count", losses: "count" },
@@ -794,6 +816,7 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     created: "time",
     values: "count",
     jobs: "count",
+    limits: "count?",
     held: "text[]",
     heldCount: "count",
   },

@@ -73,3 +73,17 @@ export function clientText({ name, host, pid }: ClientProfile = {}, unnamed: str
   const at = host === undefined ? "" : `@${host}`;
   return `${who}${at}${pid === undefined ? "" : `[${pid}]`}`;
 }
+
+/**
+ * Describes an operator's limit, and who has set it if that is known.
+ *
+ * ```ts
+ * import { equal } from "node:assert/strict";
+ *
+ * equal(limitText(3, "ana@ops1"), "limited to 3 by ana@ops1");
+ * equal(limitText(0), "paused (limit 0) by an operator");
+ * ```
+ */
+export function limitText(limit: number, by: string = "an operator"): string {
+  return `${limit === 0 ? "paused (limit 0)" : `limited to ${limit}`} by ${by}`;
+}

@@ -873,7 +873,7 @@ export class Client extends Requester implements AsyncDisposable {
   }
 
   /**
-   * Iterates in sorted order over the names that have holders or waiters on this server. Results are
+   * Iterates in sorted order over the names that have holders, waiters or a limit. Results are
    * paginated, so concurrent changes may be missed.
    *
    * ```ts ignore
@@ -930,6 +930,29 @@ export class Client extends Requester implements AsyncDisposable {
    */
   async removeJob(name: string): Promise<boolean> {
     return (await this.#failover.request("removeJob", { name })).removed;
+  }
+
+  /**
+   * Lowers the size of a semaphore for all clients, including those that are waiting. A limit of 0 pauses it.
+   * Holders keep their slots. Resolves to the previous limit, if any.
+   *
+   * ```ts ignore
+   * await client.setLimit("api", 3);
+   * ```
+   *
+   * @throws {LockError} `BAD_REQUEST` for an ordinary lock, or `DENIED` without the `break` permission.
+   */
+  async setLimit(name: string, limit: number): Promise<number | undefined> {
+    return (await this.#failover.request("setLimit", { name, limit })).previous;
+  }
+
+  /**
+   * Removes the limit of a semaphore, and resolves to that limit, if there was one.
+   *
+   * @throws {AccessDeniedError} without the `break` permission.
+   */
+  async clearLimit(name: string): Promise<number | undefined> {
+    return (await this.#failover.request("clearLimit", { name })).previous;
   }
 
   /**

@@ -38,7 +38,7 @@ export type Call =
   | JobRequest
   | RequestOf<"history" | "top" | "overview" | "backup" | "restore">
   | RequestOf<"sessions" | "kick" | "status" | "health" | "drain">
-  | RequestOf<"addServer" | "removeServer" | "resumeGrants">;
+  | RequestOf<"addServer" | "removeServer" | "resumeGrants" | "setLimit" | "clearLimit">;
 
 /** The requests that are audited before they run. The other administrative operations audit their outcome. */
 const AUDIT_EVENTS: Readonly<Partial<Record<CheckedRequest["op"], string>>> = {
@@ -184,6 +184,9 @@ export class Dispatcher {
       case "restore":
         if (!backups) refuse("UNSUPPORTED", `Cannot run "${request.op}": this server stores nothing.`);
         return backups.execute(caller, request);
+      case "setLimit":
+      case "clearLimit":
+        return administration.changeLimit(caller, request);
       case "sessions":
         return administration.list(request);
       case "kick":

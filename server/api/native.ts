@@ -114,6 +114,7 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
     if (this.#isClosed) return;
     // A local client sends no pings, so its grace period starts at the disconnect [P-160].
     if (!this.#channel.isLocal) this.lastHeardMs = this.#now;
+    this.#notePresence();
     const request = decodeRequest(frame);
     if ("fault" in request) this.#refuse(request.id, withVersionAdvice(request));
     else if (request.op === "hello") this.#hello(request);
@@ -122,6 +123,13 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       const message = `Cannot ${request.op}: the first request on a connection must be hello.`;
       this.#refuse(request.id, { code: "BAD_REQUEST", message });
     }
+  }
+
+  /** Lets the session's waits be granted again, if its client was silent or disconnected [P-206]. */
+  #notePresence(): void {
+    const session = this.#session;
+    if (!session || session.locks.presence === "present") return;
+    this.#options.sessions.absentWaiters.onPresent(session, this.#now);
   }
 
   fail(fault: Fault, close: CloseCode): void {
@@ -285,6 +293,8 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       waiting: session.locks.waitIds(),
       lost: session.lost,
     });
+    // The client expects the outcome of a wait only after the hello response has listed it.
+    this.#notePresence();
     const drainsInMs = sessions.drain.remainingMs(this);
     if (drainsInMs !== undefined && !sessions.drain.spares(session)) this.drain(drainsInMs);
   }
@@ -432,8 +442,8 @@ export function messageOf(
       return { id, ok: true, lock: id, name, mode, token, guarantee, slot, value, all, expires };
     }
     case "refused": {
-      const { request: id, code, message, blockedBy, cycle } = effect;
-      return { id, ok: false, error: { code, message, blockedBy, cycle } };
+      const { request: id, code, message, blockedBy, retryAfter, cycle } = effect;
+      return { id, ok: false, error: { code, message, blockedBy, retryAfter, cycle } };
     }
     case "converted": {
       const { request: id, lock, mode, token, value } = effect;

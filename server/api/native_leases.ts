@@ -7,7 +7,7 @@
 import { encodeMessage } from "../../client/protocol/codec.ts";
 import type { Checked, CheckedRequest, ErrorBody } from "../../client/protocol/messages.ts";
 import { assertNever } from "../runtime/assert.ts";
-import { faultOf, refuse } from "../runtime/refusal.ts";
+import { faultOf, Refusal } from "../runtime/refusal.ts";
 import type { Grant, KeyHolder, LeaseReport, Leases, Pending } from "../session/leases/leases.ts";
 import type { Session } from "../session/session.ts";
 import type { Sessions } from "../session/sessions.ts";
@@ -76,12 +76,13 @@ export class NativeLeases {
   #acquire({ access, client, key }: KeyHolder, request: Checked<"lease">): void {
     const { leases, limits: { locksPerSessionMax } } = this.#options;
     const { id, keyGenerated: isKeyGenerated, idempotencyKey } = request;
-    if (this.#waits.size >= locksPerSessionMax) {
-      refuse("LIMIT", `Too many pending lease requests (--locks-per-session-max is ${locksPerSessionMax}).`);
-    }
     const requester = { access, client, key, idempotencyKey, isKeyGenerated, mustRenewAfterMs: LONG_WAIT_MS };
     const outcome = leases.acquire(requester, request);
     if (!("result" in outcome)) return this.#sendGrant(id, outcome);
+    if (this.#waits.size >= locksPerSessionMax) {
+      const message = `Too many pending lease requests (--locks-per-session-max is ${locksPerSessionMax}).`;
+      outcome.cancel(new Refusal({ code: "LIMIT", message }));
+    }
     this.#waits.set(id, outcome);
     const respond = (send: () => void) =>
       this.#channel.defer(() => {
@@ -133,6 +134,6 @@ function stateFrame(id: number, { state }: LeaseReport, isNew?: boolean): string
   return encodeMessage(Object.assign({ id, ok: true as const, new: isNew }, state));
 }
 
-function errorFrame(id: number, { code, message, blockedBy, cycle, version }: ErrorBody): string {
-  return encodeMessage({ id, ok: false, error: { code, message, blockedBy, cycle, version } });
+function errorFrame(id: number, { code, message, blockedBy, retryAfter, cycle, version }: ErrorBody): string {
+  return encodeMessage({ id, ok: false, error: { code, message, blockedBy, retryAfter, cycle, version } });
 }

@@ -36,6 +36,8 @@ const VERBS: Readonly<Partial<Record<Operation, string>>> = {
   pauseJob: "pause job",
   resumeJob: "resume job",
   removeJob: "remove job",
+  setLimit: "limit",
+  clearLimit: "clear the limit of",
 };
 
 /** Returns the permission that an operation requires, or undefined if it concerns only the caller's locks. */

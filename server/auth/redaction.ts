@@ -13,6 +13,7 @@ import type {
 } from "../../client/protocol/messages.ts";
 import type { Effect, Refused } from "../lock/commands.ts";
 import { isSubtreeName, withoutSubtreeSuffix } from "../lock/internal_names.ts";
+import { briefMessage } from "../lock/responses.ts";
 import { type Access, OPEN_ACCESS, type Rule } from "./access.ts";
 
 /** Whether a client may see a name. Lists, events and metrics treat other names as if they did not exist. */
@@ -105,10 +106,9 @@ function redactRefusal(refused: Refused, mayRead: (name: string) => boolean): Re
     (blockedBy ?? []).every(({ path }) => path === undefined || mayRead(path));
   const steps = cycle?.filter(({ name, path = name }) => mayRead(name) && mayRead(path));
   if ((!blockedBy || seesBlockers) && steps?.length === cycle?.length) return refused;
-  const why = cycle ? "deadlock detected" : "it is held or requested by others";
   return {
     ...rest,
-    message: `Cannot grant the lock: ${why}. Details require the read permission.`,
+    message: briefMessage(refused, "Details require the read permission."),
     ...(blockedBy && seesBlockers ? { blockedBy } : {}),
     ...(steps ? { cycle: steps } : {}),
   };

@@ -118,7 +118,8 @@ export class Backups {
     const locks = heldLocks(store.table);
     const [token, values, jobs] = [store.raiseTokens(0), store.values.export(), records.list()];
     const pauseMs = pauseMsFor(Array.from(this.#options.sessions.all(), ({ locks }) => locks));
-    return { server, created: Math.round(clock.wallMs()), token, pauseMs, locks, values, jobs };
+    const limits = [...store.table.resources.limits];
+    return { server, created: Math.round(clock.wallMs()), token, pauseMs, locks, values, jobs, limits };
   }
 
   async #restore(backup: Backup, { force, upToDate, tokensAbove = 0 }: Checked<"restore">): Promise<void> {
@@ -146,6 +147,7 @@ export class Backups {
     store.isRestoringBackup = true;
     try {
       await this.#reserve(unreserved, tokenFloor);
+      for (const [name, limit] of backup.limits) store.table.importLimit(name, limit);
       for (const [fileName, value] of backup.values) store.values.import(fileName, value);
       for (const { name, record, pause, alert } of backup.jobs) {
         // A job exists once it has a record, so an interrupted restore leaves no job without its pause.
@@ -265,9 +267,15 @@ function checkTarget(
   }
 }
 
-function summarize({ server, created, values, jobs, held }: Backup): BackupSummary {
+function summarize({ server, created, values, jobs, limits, held }: Backup): BackupSummary {
   const counts = { values: values.length, jobs: jobs.length, heldCount: held.length };
-  return { server, created, ...counts, held: held.slice(0, HELD_NAMES_MAX) };
+  return {
+    server,
+    created,
+    ...counts,
+    limits: limits.length || undefined,
+    held: held.slice(0, HELD_NAMES_MAX),
+  };
 }
 
 function listNames(names: readonly string[]): string {

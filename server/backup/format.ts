@@ -10,7 +10,9 @@ import { promisify } from "node:util";
 import { constants, createGzip, gunzip, gunzipSync } from "node:zlib";
 import { isFields, parseObject } from "../../client/protocol/codec.ts";
 import { BACKUP_BYTES_MAX, FLOOR_MAX, VALUE_BYTES_MAX } from "../../client/protocol/limits.ts";
+import { lockNameFault } from "../../client/protocol/names.ts";
 import { SOFTWARE_VERSION } from "../../client/protocol/version.ts";
+import type { SlotLimit } from "../lock/commands.ts";
 import { Refusal } from "../runtime/refusal.ts";
 import { ITEMS_PER_SLICE } from "../runtime/slices.ts";
 import { isLockFileName } from "../store/directory/file_names.ts";
@@ -25,7 +27,7 @@ const FORMAT_PREFIX = "distrilock-backup-";
  * Raise the number with every change to the content, including a new field. Every earlier format must stay
  * readable.
  */
-export const FORMAT = 3;
+export const FORMAT = 4;
 /** How much of a file {@link checkHead} needs. It inflates to at most 4 MB. */
 export const HEAD_BYTES = 4_096;
 const FORMAT_FIELD = new RegExp(`"format"\\s*:\\s*"${FORMAT_PREFIX}`);
@@ -44,6 +46,7 @@ export interface Backup {
   readonly reserved: readonly ReservedLock[];
   readonly values: readonly ExportedValue[];
   readonly jobs: readonly StoredJob[];
+  readonly limits: readonly (readonly [name: string, limit: SlotLimit])[];
 }
 
 /** Rejects with a Refusal if the backup would be too large to restore. */
@@ -64,9 +67,9 @@ export async function encodeBackup(backup: Backup, pause: () => Promise<void>): 
 }
 
 /** Serializes a backup in parts, because doing it at once would stall the other clients. */
-function* jsonParts({ held, reserved, values, jobs, ...header }: Backup): Generator<string> {
+function* jsonParts({ held, reserved, values, jobs, limits, ...header }: Backup): Generator<string> {
   yield JSON.stringify({ format: FORMAT_PREFIX + FORMAT, version: SOFTWARE_VERSION, ...header }).slice(0, -1);
-  for (const [field, items] of Object.entries({ held, reserved, values, jobs })) {
+  for (const [field, items] of Object.entries({ held, reserved, values, jobs, limits })) {
     yield `,"${field}":[`;
     for (let start = 0; start < items.length; start += ITEMS_PER_SLICE) {
       const text = JSON.stringify(items.slice(start, start + ITEMS_PER_SLICE)).slice(1, -1);
@@ -98,8 +101,8 @@ export async function decodeBackup(bytes: Uint8Array): Promise<Backup> {
     throw damaged(error.message);
   });
   const fields = parseObject(json.toString()) ?? {};
-  const { format, version, server, created, token, pauseMs = 0, values, jobs, held, reserved, ...unknown } =
-    fields;
+  const { format, version, server, created, token, pauseMs = 0, ...lists } = fields;
+  const { values, jobs, held, reserved, limits = [], ...unknown } = lists;
   const [, number] = new RegExp(`^${FORMAT_PREFIX}(\\d+)$`).exec(String(format)) ?? [];
   if (number === undefined) throw damaged(`expected the format ${FORMAT_PREFIX}${FORMAT}`);
   if (Number(number) > FORMAT || Object.keys(unknown).length > 0) {
@@ -113,12 +116,13 @@ export async function decodeBackup(bytes: Uint8Array): Promise<Backup> {
   if (!hasHeader || !isListOf(held, (name) => typeof name === "string")) throw damaged("invalid header");
   if (!isListOf(values, isValue)) throw damaged("invalid value");
   if (!isListOf(jobs, isJob)) throw damaged("invalid job");
+  if (!isListOf(limits, isLimit)) throw damaged("invalid limit");
   const unknownMs = (pauseMs as number) || UNKNOWN_GRACE_MS;
   const locks = Number(number) >= 3
     ? reserved
     : (held as string[]).map((name) => reservedLockFor(name, unknownMs));
   if (!areReservedLocks(locks)) throw damaged("invalid lock");
-  const backup = { ...fields, reserved: locks } as unknown as Backup;
+  const backup = { ...fields, reserved: locks, limits } as unknown as Backup;
   const floor = floorAfterLoss(backup.token, backup.created, backup.created);
   if (floor > FLOOR_MAX) throw damaged("its fencing token is too high");
   return backup;
@@ -141,6 +145,14 @@ function isJob(job: unknown): boolean {
   // The token becomes part of a file name.
   if (typeof name !== "string" || name !== job.name || !Number.isSafeInteger(token)) return false;
   return isFields(schedule) && isFields(expected) && isListOf(runs, isFields);
+}
+
+function isLimit(entry: unknown): boolean {
+  const [name, limit] = Array.isArray(entry) ? entry : [];
+  if (typeof name !== "string" || lockNameFault(name) !== undefined || !isFields(limit)) return false;
+  const { slots, by, at } = limit;
+  return [slots, at].every((number) => Number.isSafeInteger(number) && Number(number) >= 0) &&
+    typeof by === "string";
 }
 
 function damaged(cause: string): Refusal {

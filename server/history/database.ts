@@ -5,7 +5,7 @@
  * @module
  */
 import { DatabaseSync, type SQLInputValue, type StatementSync } from "node:sqlite";
-import { LOSS_OUTCOMES } from "../../client/protocol/history.ts";
+import { isLimitChange, LOSS_OUTCOMES } from "../../client/protocol/history.ts";
 import { LIST_NAMES_MAX } from "../../client/protocol/limits.ts";
 import type { HistoryBucket, HistoryGap, NameRanking, ServerPeriod } from "../../client/protocol/messages.ts";
 import { escapeName, NamePattern } from "../../client/protocol/pattern.js";
@@ -383,6 +383,7 @@ function isContending({ kind }: RecordedEntry): boolean {
 function countOf(entry: RecordedEntry): number {
   const { granted, restored = 0, kept, outcome } = entry;
   if (granted !== undefined) return kept || granted < restored ? COUNTS_AS.nothing : COUNTS_AS.grant;
+  if (isLimitChange(entry)) return COUNTS_AS.nothing;
   const isRefusal = isContending(entry) && outcome !== "waiting" && outcome !== "server-stopped";
   return isRefusal ? COUNTS_AS.refusal : COUNTS_AS.nothing;
 }

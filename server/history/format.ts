@@ -9,7 +9,7 @@ import type { DatabaseSync } from "node:sqlite";
  * Raise it with every change to the tables or to what they contain, and add the conversion to
  * {@link UPGRADES}. Files of every earlier release must stay readable.
  */
-export const FORMAT = 3;
+export const FORMAT = 4;
 /** The format of the first release. */
 const FIRST_FORMAT = 2;
 

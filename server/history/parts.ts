@@ -19,7 +19,7 @@ import {
  * The version of a period's rows. Raise it with every change to them or to an entry. Rows of every earlier
  * release must stay readable.
  */
-export const TABLE_FORMAT = 1;
+export const TABLE_FORMAT = 2;
 /** What PostgreSQL adds to a row, with its index entry. */
 const ROW_OVERHEAD_BYTES = 120;
 /** Leaves room for the deleted rows that have not been vacuumed, and for pages that are partly empty. */

@@ -9,7 +9,7 @@
 import { type HistoryOutcome, severityOf } from "../../client/protocol/history.ts";
 import type { HistoryBlocker, HistoryGap } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
-import type { Ending } from "../lock/commands.ts";
+import type { Ending, LimitChange } from "../lock/commands.ts";
 import type { TableObserver } from "../lock/observer.ts";
 import { Conversion, type LockRequest, requestOf, type Waiter } from "../lock/request.ts";
 import { isSubtreeName, withoutSlot } from "../lock/internal_names.ts";
@@ -162,6 +162,23 @@ export class HistoryRecorder implements TableObserver {
     const entries = this.#entriesOf(waiter, progress, ending, now);
     this.#bucket = Math.max(0, this.#bucket - entries.length);
     if (entries.length > 0) this.#finished.push({ entries, importance, key });
+  }
+
+  onLimit({ name, slots: limit, by, session, request }: LimitChange): void {
+    const at = this.#wallMs(this.#options.clock.now());
+    const outcome = limit === undefined ? "limit-cleared" : "limit-set";
+    const entry = {
+      name,
+      mode: "EX",
+      session,
+      request,
+      requested: at,
+      ended: at,
+      outcome,
+      limit,
+      by,
+    } as const;
+    this.#finished.push({ entries: [entry], importance: IMPORTANCE.notable, key: undefined });
   }
 
   /** Writes the pending entries. The result stays pending while the storage or the cluster is stalled. */

@@ -76,7 +76,10 @@ export interface Acquire extends Notes {
   readonly mode: Mode;
   /** For a path lock, the requested paths. `names` is derived from them (see `paths.ts`). */
   readonly paths?: readonly string[] | undefined;
-  /** For an any-of request, how many of the names to take, whichever are free first. Defaults to all. */
+  /**
+   * For an any-of request, how many of the names to take, whichever are free first. Defaults to all. For a
+   * semaphore, how many slots to take. Defaults to one, which unlike `take: 1` never means "all slots".
+   */
   readonly take?: number | undefined;
   /** For a semaphore, the number of slots. `names` then has one element (see `slots.ts`). */
   readonly slots?: number | undefined;
@@ -194,6 +197,25 @@ export interface Break extends Command {
   readonly by?: string | undefined;
 }
 
+/** An operator's limit on the slots of a semaphore [P-207]. It is also the limit's row in the journal. */
+export interface SlotLimit {
+  readonly slots: number;
+  /** Who has set it, and when, in Unix milliseconds. */
+  readonly by: string;
+  readonly at: number;
+}
+
+/** Sets or clears the limit of a semaphore. */
+export interface LimitChange {
+  readonly name: string;
+  /** Undefined clears the limit. */
+  readonly slots: number | undefined;
+  /** The caller, and the session and id of its request, for the history. */
+  readonly by: string;
+  readonly session: string;
+  readonly request: number;
+}
+
 /** How a lock or a wait ends. See `HistoryEntry` for the fields. */
 export interface Ending {
   readonly outcome: HistoryOutcome;
@@ -224,6 +246,10 @@ export interface Refused extends Command {
   readonly blockedBy?: readonly Party[];
   /** The contended names. `blockedBy` must be hidden from a client that may not read all of them. */
   readonly blockedAt?: readonly string[];
+  /** The operator's limit that applies to the request. The message names it, and who has set it. */
+  readonly limit?: number | undefined;
+  /** See `ErrorBody`. */
+  readonly retryAfter?: number | undefined;
   /** For DEADLOCK, up to 100 waiters of the cycle, starting with the refused request. */
   readonly cycle?: readonly CycleParty[];
 }

@@ -15,18 +15,20 @@ import { getOrCreate } from "../runtime/portable.ts";
 import type { SessionId } from "./commands.ts";
 import {
   type LockRequest,
-  type QueueEntry,
   requestOf,
+  type Resource,
   type SessionLocks,
   waitEntriesOf,
   type Waiter,
 } from "./request.ts";
+import { type Edges, findStuckSemaphores } from "./stuck_semaphores.ts";
 import {
   BlockerWalk,
   type CycleStep,
   isAnyOf,
   isDeadEnd,
   SEARCH_STEPS_MAX,
+  type Steps,
   trace,
   waitsOf,
 } from "./wait_graph.ts";
@@ -35,9 +37,6 @@ import {
 export const LASTING_CYCLE_MS = 5_000;
 /** The most cycles in one report. */
 const LASTING_CYCLES_MAX = 8;
-
-/** Returns the waits that must end before a blocker can. */
-type Edges = (blocker: LockRequest) => readonly Waiter[];
 
 /** The waits that have enclosing locks. */
 export class NestedWaits {
@@ -109,19 +108,30 @@ export class NestedWaits {
     return cycle;
   }
 
-  /** Returns some of the cycles, proven or not, in which every wait has lasted {@link LASTING_CYCLE_MS}. */
-  lastingCycles(now: number): (readonly CycleStep[])[] {
+  /**
+   * Returns some of the cycles, proven or not, in which every wait has lasted {@link LASTING_CYCLE_MS}. Those
+   * of stuck semaphores come first.
+   */
+  lastingCycles(awaitedSemaphores: Iterable<Resource>, now: number): (readonly CycleStep[])[] {
     const isLasting = ({ sinceMs }: Waiter) => now - sinceMs >= LASTING_CYCLE_MS;
     const reported = new Set<Waiter>();
     const isCandidate = (waiter: Waiter) => isLasting(waiter) && !reported.has(waiter);
-    const search = new CycleSearch((blocker) => this.#waitsOf(blocker, false).filter(isCandidate));
+    const edges: Edges = (blocker) => this.#waitsOf(blocker, false).filter(isCandidate);
     const cycles: (readonly CycleStep[])[] = [];
+    const report = (cycle: readonly CycleStep[]) => {
+      cycles.push(cycle);
+      for (const step of cycle) reported.add(step.waiter);
+    };
+    for (const cycle of findStuckSemaphores(awaitedSemaphores, edges)) {
+      // Semaphores that wait for each other all find the same cycle.
+      const isNew = cycle.every(({ waiter }) => !reported.has(waiter));
+      if (isNew && cycles.length < LASTING_CYCLES_MAX) report(cycle);
+    }
+    const search = new CycleSearch(edges);
     for (const waiter of this.#waiters) {
       if (cycles.length === LASTING_CYCLES_MAX || search.isExhausted) break;
       const cycle = isCandidate(waiter) && this.#canBeWaitedFor(waiter) ? search.from(waiter) : undefined;
-      if (!cycle) continue;
-      cycles.push(cycle);
-      for (const step of cycle) reported.add(step.waiter);
+      if (cycle) report(cycle);
     }
     return cycles;
   }
@@ -172,7 +182,7 @@ class CycleSearch {
 
   /** Returns a shortest cycle through `start`. */
   from(start: Waiter): readonly CycleStep[] | undefined {
-    const steps = new Map<Waiter, { readonly from: Waiter; readonly blocker: QueueEntry }>();
+    const steps: Steps = new Map();
     const walk = new BlockerWalk();
     const frontier = [start];
     for (const waiter of frontier) {

@@ -9,7 +9,7 @@ import type { Fault } from "../../client/protocol/codes.ts";
 import { LOSS_OUTCOMES } from "../../client/protocol/history.ts";
 import type { HistoryBlocker } from "../../client/protocol/messages.ts";
 import type { Mode } from "../../client/protocol/modes.ts";
-import type { Acquire, Convert, Ending } from "./commands.ts";
+import type { Acquire, Convert, Ending, LimitChange } from "./commands.ts";
 import { type Conversion, type LockRequest, requestOf, type Waiter } from "./request.ts";
 
 export type RefusedCommand = Pick<Acquire, "names" | "mode" | "kind"> | Convert;
@@ -36,6 +36,8 @@ export interface TableObserver {
   onEnd?(waiter: Waiter, ending: Ending): void;
   /** Follows `onEnd` if the holder has lost the lock. */
   onLoss?(lock: LockRequest, ending: Ending): void;
+  /** An operator has set or cleared a limit. */
+  onLimit?(change: LimitChange): void;
 }
 
 /** Passes each call on to several observers, in the order in which they were added. */
@@ -83,6 +85,10 @@ export class Observers implements TableObserver {
     for (const observer of this.#all) observer.onEnd?.(waiter, ending);
     if (ending === RELEASED || waiter.state !== "held" || !LOSS_OUTCOMES.includes(ending.outcome)) return;
     for (const observer of this.#all) observer.onLoss?.(requestOf(waiter), ending);
+  }
+
+  onLimit(change: LimitChange): void {
+    for (const observer of this.#all) observer.onLimit?.(change);
   }
 }
 

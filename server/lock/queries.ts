@@ -27,7 +27,6 @@ import {
   Conversion,
   type LockRequest,
   type QueueEntry,
-  type Resource,
   type Resources,
   type SessionLocks,
   waitEntriesOf,
@@ -56,58 +55,50 @@ export function listNames(
   { prefix, after, limit, isVisible }: ListQuery,
   epochMs: number,
 ): { readonly names: readonly NameState[]; readonly next: string | null } {
-  const accepts = (name: string) => isVisible(name) && !isSubtreeName(name) && !resources.isUnused(name);
+  const accepts = (name: string) => isVisible(name) && !isSubtreeName(name) && resources.isListed(name);
   const found = resources.names.first(limit + 1, { after, prefix, accepts });
   const names: NameState[] = [];
   let parties = 0;
   for (const [index, name] of found.entries()) {
     if (index === limit || parties >= LIST_PAGE_PARTIES_MAX) return { names, next: found[index - 1] ?? null };
-    const state = stateOf(resources.withSlots(name), name, LIST_PARTIES_MAX, epochMs);
+    const state = nameState(resources, name, { holdersMax: LIST_PARTIES_MAX }, epochMs);
     parties += state.held.length + state.waiting.length;
     names.push(state);
   }
   return { names, next: null };
 }
 
-/** Describes a name, listing up to `limit` holders and up to `limit` waiters. */
-export function nameState(all: Resources, name: string, limit: number, epochMs: number): NameState {
-  return stateOf(all.withSlots(name), name, limit, epochMs);
-}
-
-/** Like {@link nameState}, for a caller that has already looked up the name's resources. */
-function stateOf(
-  resources: readonly Resource[],
+/** Describes a name, listing up to `holdersMax` holders and up to `waitersMax` waiters. */
+export function nameState(
+  resources: Resources,
   name: string,
-  limit: number,
+  { holdersMax, waitersMax = holdersMax }: { readonly holdersMax: number; readonly waitersMax?: number },
   epochMs: number,
 ): NameState {
-  const heldCount = resources.reduce((sum, { held }) => sum + held.size, 0);
-  const waitingCount = resources[0]?.waiting ?? 0;
-  const held = shownHolders(resources, limit).map((entry) => partyOf(entry, epochMs));
-  const waiting = take(pendingEntries(resources), limit).map((entry) => partyOf(entry, epochMs));
-  const slots = slotsOf(resources);
-  return { name, held, waiting, heldCount, waitingCount, ...(slots === undefined ? {} : { slots }) };
+  const slots = slotsOf(resources, name);
+  const limit = resources.limits.get(name);
+  return {
+    name,
+    held: shownHolders(resources.holdersOf(name), holdersMax).map((entry) => partyOf(entry, epochMs)),
+    waiting: take(resources.waitersOf(name), waitersMax).map((entry) => partyOf(entry, epochMs)),
+    heldCount: resources.holderCountOf(name),
+    waitingCount: resources.waiterCountOf(name),
+    ...slots !== undefined && { slots },
+    ...limit && { limit: limit.slots, limitedAt: limit.at, limitedBy: limit.by },
+  };
 }
 
 /**
  * Returns up to `limit` holders. The result always includes a non-NL holder with the highest token, if any,
  * because callers use the list to determine whether the name is free and who holds it.
  */
-function shownHolders(found: readonly Resource[], limit: number): QueueEntry[] {
-  const shown = take(heldEntries(found), limit);
+function shownHolders(holders: Iterable<QueueEntry>, limit: number): QueueEntry[] {
+  const shown = take(holders, limit);
   let newest: QueueEntry | undefined;
-  // Plain loops, because a generator is too slow for a name with 100,000 holders.
-  for (const { held } of found) {
-    for (const entry of held) {
-      if (entry.token > (newest?.token ?? 0) && entry.mode !== "NL") newest = entry;
-    }
+  for (const entry of holders) {
+    if (entry.token > (newest?.token ?? 0) && entry.mode !== "NL") newest = entry;
   }
   return newest && !shown.includes(newest) ? shown.with(-1, newest) : shown;
-}
-
-/** Returns the waiters for a name and its slots, which are all queued on the name itself. */
-function pendingEntries([first]: readonly Resource[]): Iterable<QueueEntry> {
-  return first?.queue?.inOrder() ?? [];
 }
 
 /**
@@ -162,31 +153,30 @@ export function explain(name: string, options: ExplanationOptions): ExplainedNam
   const visited = new Set<SessionLocks | string>();
   // Set iteration also visits the names that the loop adds.
   for (const each of names) {
-    const found = resources.withSlots(each);
-    const holders = shownHolders(found, EXPLAIN_PARTIES_MAX);
+    const waiters = take(resources.waitersOf(each), EXPLAIN_PARTIES_MAX);
+    const holders = shownHolders(resources.holdersOf(each), EXPLAIN_PARTIES_MAX);
     const nested = holders.map(({ request }) => take(nestedWaits.inside(request), BLOCKED_BY_MAX));
     const state = explainHolders(
-      found,
+      waiters,
       holders,
       nested,
-      nameState(resources, each, EXPLAIN_PARTIES_MAX, epochMs),
+      nameState(resources, each, { holdersMax: EXPLAIN_PARTIES_MAX }, epochMs),
     );
     explained.push({ ...state, external: external(each) });
     parties += state.held.length + state.waiting.length;
     if (explained.length === namesMax || parties >= LIST_PAGE_PARTIES_MAX) break;
     for (const next of nested.flat().flatMap((waiter) => [...namesOf(waiter)])) names.add(next);
-    for (const next of blockingNames(found, holders, visited)) names.add(next);
+    for (const next of blockingNames(waiters, holders, visited)) names.add(next);
   }
   return explained;
 }
 
 function explainHolders(
-  found: readonly Resource[],
+  waiters: readonly QueueEntry[],
   holders: readonly QueueEntry[],
   nestedByHolder: readonly (readonly Waiter[])[],
   state: NameState,
 ): Omit<ExplainedName, "external"> {
-  const waiters = take(pendingEntries(found), EXPLAIN_PARTIES_MAX);
   const blockers = (waiter: QueueEntry) => {
     return isFreeHere(waiter) ? blockersOf(waiter.request) : blockersAt(waiter);
   };
@@ -212,11 +202,6 @@ function isFreeHere(waiter: QueueEntry): boolean {
   return blockersAt(waiter).next().done === true;
 }
 
-/** Yields the entries that `nameState` counts as holders. */
-function* heldEntries(found: readonly Resource[]): Generator<QueueEntry> {
-  for (const { held } of found) yield* held;
-}
-
 function refs(entries: Iterable<QueueEntry>): PartyRef[] {
   const found = new Set<LockRequest>();
   for (const { request } of entries) {
@@ -233,11 +218,11 @@ function refs(entries: Iterable<QueueEntry>): PartyRef[] {
  * thousands of waits.
  */
 function* blockingNames(
-  found: readonly Resource[],
+  waiters: readonly QueueEntry[],
   holders: readonly QueueEntry[],
   visited: Set<SessionLocks | string>,
 ): Generator<string> {
-  for (const waiter of take(pendingEntries(found), EXPLAIN_PARTIES_MAX)) {
+  for (const waiter of waiters) {
     if (isFreeHere(waiter)) yield* namesOf(waiter.request);
   }
   const sessions: SessionLocks[] = [];

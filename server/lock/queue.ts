@@ -3,11 +3,13 @@
  * that it does not conflict with, so the next single-name request to be granted is always the first of its
  * mode. With one list per mode, finding it means checking six list heads, regardless of queue length.
  * Multi-name requests have separate lists, because the first may be blocked on another name while a later
- * one can be granted.
+ * one can be granted. The waiters of a semaphore have one list for each number of slots that they take, so
+ * that those above an operator's limit can be skipped without visiting them.
  *
  * @module
  */
 import { CONFLICTS, type Mode, MODE_BIT, MODES } from "../../client/protocol/modes.ts";
+import { getOrCreate } from "../runtime/portable.ts";
 import { allConflict } from "./mode.ts";
 
 /** What determines a request's position in every queue. */
@@ -28,7 +30,7 @@ export interface Queueable<E> {
   readonly mode: Mode;
   readonly request: Rank & {
     readonly entries: readonly unknown[];
-    readonly command: { readonly slots?: number | undefined };
+    readonly command: { readonly slots?: number | undefined; readonly take?: number | undefined };
   };
 }
 
@@ -110,18 +112,21 @@ export class WaitQueue<E extends Queueable<E>> {
   readonly #single = listsByMode<E>();
   readonly #multi = listsByMode<E>();
   readonly #counts: Record<Mode, number> = { NL: 0, CR: 0, CW: 0, PR: 0, PW: 0, EX: 0 };
-  /** The number of semaphore waiters, by the size that they requested. Created lazily. */
-  #sizes: Map<number, number> | undefined;
-  /** The largest semaphore size that a waiter requested, or 0. */
-  slotsMax = 0;
+  /** The waiters of a semaphore, by {@link slotKeyOf}, without empty lists. Created lazily. */
+  #forSlots: Map<number, EntryList<E>> | undefined;
   /** The set of modes of all waiters. */
   modes = 0;
   /** The number of waiters. */
   size = 0;
-  /** The number of multi-name and semaphore waiters. */
+  /** The number of multi-name waiters. */
   multiNameCount = 0;
   /** False if a blocker has left since the last search for grantable waiters. See {@link blockerRemoved}. */
   isSearched = true;
+
+  /** Whether its waiters are those of a semaphore. A queue never has waiters of both kinds. */
+  get isForSlots(): boolean {
+    return this.#forSlots !== undefined && this.#forSlots.size > 0;
+  }
 
   /** Adds a waiter in queue order. */
   add(entry: E): void {
@@ -129,17 +134,17 @@ export class WaitQueue<E extends Queueable<E>> {
     if (dependsOnOthers(entry)) this.multiNameCount++;
     this.modes |= MODE_BIT[entry.mode];
     this.#counts[entry.mode]++;
-    this.#countSize(entry, 1);
     this.size++;
   }
 
   /** Removes a waiter. */
   remove(entry: E): void {
-    this.#listOf(entry).remove(entry);
+    const list = this.#listOf(entry);
+    list.remove(entry);
+    if (list.size === 0) this.#forSlots?.delete(slotKeyOf(entry));
     if (dependsOnOthers(entry)) this.multiNameCount--;
     this.#counts[entry.mode]--;
     if (this.#counts[entry.mode] === 0) this.modes &= ~MODE_BIT[entry.mode];
-    this.#countSize(entry, -1);
     this.size--;
     this.blockerRemoved(entry.mode);
   }
@@ -164,6 +169,9 @@ export class WaitQueue<E extends Queueable<E>> {
 
   /** Whether a waiter behind `rank` has a mode that conflicts with `mode`. */
   conflictsBehind(mode: Mode, rank: Rank): boolean {
+    if (this.isForSlots) {
+      return [...this.#forSlots!.values()].some(({ last }) => isAhead(rank, last!.request));
+    }
     for (const other of MODES) {
       if ((CONFLICTS[mode] & this.modes & MODE_BIT[other]) === 0) continue;
       for (const { last } of [this.#single[other], this.#multi[other]]) {
@@ -196,23 +204,27 @@ export class WaitQueue<E extends Queueable<E>> {
   }
 
   /** The waiters in these modes, in queue order. */
-  *inOrder(modes = this.modes): Generator<E> {
+  inOrder(modes = this.modes): Generator<E, undefined> {
+    if (this.isForSlots && modes & MODE_BIT.EX) return this.slotWaiters(Infinity);
     const heads: (E | undefined)[] = [];
     for (const mode of MODES) {
       if (modes & MODE_BIT[mode]) heads.push(this.#single[mode].first, this.#multi[mode].first);
     }
-    for (;;) {
-      let earliest = -1;
-      heads.forEach((head, index) => {
-        if (!head) return;
-        const best = heads[earliest];
-        if (!best || isAhead(head.request, best.request)) earliest = index;
-      });
-      const entry = heads[earliest];
-      if (!entry) return;
-      heads[earliest] = entry.next;
-      yield entry;
-    }
+    return merge(heads);
+  }
+
+  /** The waiters of a semaphore that could be granted under an operator's `limit`, in queue order. */
+  slotWaiters(limit: number): Generator<E, undefined> {
+    const heads: (E | undefined)[] = [];
+    for (const [key, { first }] of this.#forSlots ?? []) if (key <= limit) heads.push(first);
+    return merge(heads);
+  }
+
+  /** How many slots the {@link slotWaiters} take together. */
+  slotsWanted(limit: number): number {
+    let count = 0;
+    for (const [key, { size }] of this.#forSlots ?? []) if (key <= limit) count += Math.abs(key) * size;
+    return count;
   }
 
   *#grantableInOrder(
@@ -230,23 +242,38 @@ export class WaitQueue<E extends Queueable<E>> {
     }
   }
 
-  #countSize({ request: { command: { slots } } }: E, change: 1 | -1): void {
-    if (slots === undefined) return;
-    const sizes = this.#sizes ??= new Map<number, number>();
-    const count = (sizes.get(slots) ?? 0) + change;
-    if (count > 0) sizes.set(slots, count);
-    else sizes.delete(slots);
-    this.slotsMax = Math.max(0, ...sizes.keys());
-  }
-
   #listOf(entry: E): EntryList<E> {
-    return (dependsOnOthers(entry) ? this.#multi : this.#single)[entry.mode];
+    if (entry.request.command.slots === undefined) {
+      return (dependsOnOthers(entry) ? this.#multi : this.#single)[entry.mode];
+    }
+    return getOrCreate(this.#forSlots ??= new Map(), slotKeyOf(entry), () => new EntryList());
   }
 }
 
-/** Whether a waiter's grant also depends on other names or slots. */
+/** Whether a waiter's grant also depends on other names. */
 function dependsOnOthers({ request: { entries, command } }: Queueable<unknown>): boolean {
-  return entries.length > 1 || command.slots !== undefined;
+  return entries.length > 1 && command.slots === undefined;
+}
+
+/** The slots that a waiter takes. Negative if it takes all of them, so that it is below every limit. */
+function slotKeyOf({ request: { command: { slots, take } } }: Queueable<unknown>): number {
+  return take !== undefined && take === slots ? -take : take ?? 1;
+}
+
+/** Yields the lists that begin at `heads` in queue order. The caller may remove each entry that it gets. */
+function* merge<E extends Queueable<E>>(heads: (E | undefined)[]): Generator<E, undefined> {
+  for (;;) {
+    let earliest = -1;
+    heads.forEach((head, index) => {
+      if (!head) return;
+      const best = heads[earliest];
+      if (!best || isAhead(head.request, best.request)) earliest = index;
+    });
+    const entry = heads[earliest];
+    if (!entry) return;
+    heads[earliest] = entry.next;
+    yield entry;
+  }
 }
 
 function listsByMode<E extends Queueable<E>>(): Readonly<Record<Mode, EntryList<E>>> {

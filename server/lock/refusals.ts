@@ -8,12 +8,12 @@ import type { Mode } from "../../client/protocol/modes.ts";
 import type { Quotas } from "../runtime/quotas.ts";
 import type { Acquire, Convert } from "./commands.ts";
 import { minimumHoldEndMs } from "./expiry.ts";
-import { type LockRequest, metadataBytes } from "./request.ts";
+import { type LockRequest, metadataBytes, type SessionLocks } from "./request.ts";
 import { describeRequest, errorPrefix } from "./responses.ts";
 
 /** The limits that a store enforces. */
 export interface LockTableLimits {
-  /** Held and awaited names per session, combined. */
+  /** A session holds at most this many names before a grant, and holds and awaits as many with a wait. */
   readonly locksPerSessionMax: number;
   /** Distinct names in use across all sessions. Absent if the store needs no file per name. */
   readonly lockFilesMax?: number;
@@ -23,24 +23,51 @@ export interface LockTableLimits {
   readonly dataBytesMax?: number;
 }
 
+/** The part of `locksMax` that waits leave to locks. */
+const LOCKS_ONLY_FRACTION = 1 / 50;
+
+type SessionUsage = Pick<SessionLocks, "names" | "awaitedNames" | "account">;
+
 /**
  * Checks a new request against the account's quota and the session's limit. `used` counts the names of all
- * sessions.
+ * sessions. The session's waits do not count, so that a long backlog leaves its other locks alone [P-29].
  */
 export function refuseLock(
-  session: { readonly names: number; readonly account: string },
+  session: SessionUsage,
   command: Acquire,
   { locksPerSessionMax }: LockTableLimits,
   used: Quotas,
 ): Fault | undefined {
-  const refusal = used.refusal(session.account, command.names.length);
-  if (refusal) {
-    const message = `Cannot lock "${command.names[0]}": too many locks and waits; ${refusal}.`;
-    return { code: "LIMIT", message };
-  }
-  if (session.names + command.names.length <= locksPerSessionMax) return undefined;
-  const message = `Cannot lock "${command.names[0]}": the session would exceed --locks-per-session-max ` +
-    `(${session.names} of ${locksPerSessionMax} names in use, ${command.names.length} requested).`;
+  return refuseOverQuota(session, command, used, 0) ??
+    refuseOverSessionLimit(session.names - session.awaitedNames, command, locksPerSessionMax);
+}
+
+/** Like {@link refuseLock}, for a request that has to wait. */
+export function refuseWait(
+  session: SessionUsage,
+  command: Acquire,
+  { locksPerSessionMax, locksMax = 0 }: LockTableLimits,
+  used: Quotas,
+): Fault | undefined {
+  return refuseOverQuota(session, command, used, Math.floor(LOCKS_ONLY_FRACTION * locksMax)) ??
+    refuseOverSessionLimit(session.names, command, locksPerSessionMax);
+}
+
+function refuseOverQuota(
+  { account }: SessionUsage,
+  { names }: Acquire,
+  used: Quotas,
+  spareCount: number,
+): Fault | undefined {
+  const refusal = used.refusal(account, names.length + spareCount);
+  if (refusal === undefined) return undefined;
+  return { code: "LIMIT", message: `Cannot lock "${names[0]}": too many locks and waits; ${refusal}.` };
+}
+
+function refuseOverSessionLimit(usedCount: number, { names }: Acquire, countMax: number): Fault | undefined {
+  if (usedCount + names.length <= countMax) return undefined;
+  const message = `Cannot lock "${names[0]}": the session would exceed --locks-per-session-max ` +
+    `(${usedCount} of ${countMax} names in use, ${names.length} requested).`;
   return { code: "LIMIT", message };
 }
 

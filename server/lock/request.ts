@@ -10,7 +10,8 @@
  *      └─────────────────────┘
  * ```
  *
- * - WAITING [LockTable.#enqueue]: its entries are queued on their resources and reserve nothing.
+ * - WAITING [LockTable.#enqueue]: its entries reserve nothing. They are queued on their resources, unless the
+ *   request has been passed (see {@link Presence}).
  * - HELD [#grant]: the lock is held, and every entry has a token.
  * - ENDED [#end]: removed from its session and its resources.
  *
@@ -25,7 +26,8 @@ import type { Quotas } from "../runtime/quotas.ts";
 import { getOrCreate } from "../runtime/portable.ts";
 import { SmallMap } from "../runtime/small_map.ts";
 import { SortedKeys } from "../runtime/sorted_keys.ts";
-import type { Acquire, SessionId, SessionParams } from "./commands.ts";
+import type { Acquire, SessionId, SessionParams, SlotLimit } from "./commands.ts";
+import { HeldSlots } from "./held_slots.ts";
 import { isKeptSession, publicSessionId } from "./minimum_hold.ts";
 import { union } from "./mode.ts";
 import { EntryList, WaitQueue } from "./queue.ts";
@@ -33,6 +35,19 @@ import { isSubtreeName, slotOf, withoutSlot } from "./internal_names.ts";
 
 /** See the diagram above. */
 export type RequestState = "waiting" | "held" | "ended";
+
+/**
+ * Whether a session's client is there to receive a grant [P-206].
+ *
+ * ```text
+ *   PRESENT ──▶ ABSENT ──▶ PASSED      [LockTable.suspendWaits, passWaits]
+ *      ▲──────────┴──────────┘         [resumeWaits]
+ * ```
+ *
+ * - ABSENT: its waits are not granted, but keep their places, and so hold up the waiters behind them.
+ * - PASSED: its waits have left their queues and the wait-for graph. They can still time out.
+ */
+export type Presence = "present" | "absent" | "passed";
 
 /** A request's entry for one name. It is in either the holder list or the wait queue of its resource. */
 export class QueueEntry {
@@ -78,6 +93,8 @@ export class LockRequest implements Timed {
   heapIndex = -1;
   /** Whether the request was ever WAITING, in which case watches have seen a `waiting` event. */
   hasWaited = false;
+  /** Whether it is waiting outside its queues. See {@link Presence}. */
+  isPassed = false;
   /** The pending conversion, if any. */
   conversion: Conversion | undefined = undefined;
   /** The monotonic expiry time, or Infinity. */
@@ -167,6 +184,8 @@ export class Conversion implements Timed {
   state: "waiting" | "ended" = "waiting";
   /** Whether watches have seen a `waiting` event for this conversion. */
   hasWaited = false;
+  /** See {@link LockRequest.isPassed}. */
+  isPassed = false;
   heapIndex = -1;
   readonly request: LockRequest;
   dueMs: number;
@@ -260,8 +279,11 @@ export class SessionLocks {
   #requestsOfOwner: Map<string, Set<LockRequest>> | undefined;
   /** The number of its waiting requests and conversions. */
   waiterCount = 0;
+  presence: Presence = "present";
   /** The total number of names in all requests. */
   names = 0;
+  /** How many of those belong to requests that are blocked, and not merely waiting for a lock file. */
+  awaitedNames = 0;
   /** The highest acquire id so far. Any id up to this one that is not in `requests` counts as finished. */
   highestId = 0;
   /** What the journal's writer knows about the session. Undefined if nothing of it is recorded. */
@@ -312,7 +334,7 @@ export class SessionLocks {
     return this.#conversions ?? NO_ENTRIES_BY_KEY;
   }
 
-  /** Waiting requests and conversions, by owner. Empty sets are removed. */
+  /** Waiting requests and conversions that have not been passed, by owner. Empty sets are removed. */
   get waitsOfOwner(): ReadonlyMap<string, ReadonlySet<Waiter>> {
     return this.#waitsOfOwner ?? NO_ENTRIES_BY_KEY;
   }
@@ -346,10 +368,15 @@ export class SessionLocks {
     return [...this.requests.values()].filter(({ state }) => state === "held");
   }
 
+  /** Returns the waiting acquires and conversions, in the order of their arrival. */
+  waiters(): Waiter[] {
+    const all = [...this.requests.values(), ...this.conversions.values()];
+    return all.filter(({ state }) => state === "waiting").sort((one, other) => one.arrival - other.arrival);
+  }
+
   /** Returns the ids of the waiting acquires and conversions, in ascending order. */
   waitIds(): number[] {
-    const waiters = [...this.requests.values(), ...this.conversions.values()];
-    return waiters.filter(({ state }) => state === "waiting").map(({ id }) => id).sort((a, b) => a - b);
+    return this.waiters().map(({ id }) => id).sort((a, b) => a - b);
   }
 
   /** Adds a request. Idempotent. */
@@ -380,6 +407,36 @@ export class SessionLocks {
   addWait(waiter: Waiter): void {
     this.waiterCount++;
     if (waiter instanceof Conversion) (this.#conversions ??= new Map()).set(waiter.id, waiter);
+    this.#indexByOwner(waiter);
+  }
+
+  /** Records that a waiter is blocked. */
+  markBlocked(waiter: Waiter): void {
+    waiter.hasWaited = true;
+    if (waiter instanceof LockRequest) this.awaitedNames += waiter.command.names.length;
+  }
+
+  /** Records that a wait is over. */
+  removeWait(waiter: Waiter): void {
+    this.waiterCount--;
+    if (waiter instanceof Conversion) this.#conversions!.delete(waiter.id);
+    else if (waiter.hasWaited) this.awaitedNames -= waiter.command.names.length;
+    if (!waiter.isPassed) this.#unindexByOwner(waiter);
+  }
+
+  /** Records that a wait has left its queues. */
+  pass(waiter: Waiter): void {
+    waiter.isPassed = true;
+    this.#unindexByOwner(waiter);
+  }
+
+  /** Records that a wait returns to its queues. */
+  unpass(waiter: Waiter): void {
+    waiter.isPassed = false;
+    this.#indexByOwner(waiter);
+  }
+
+  #indexByOwner(waiter: Waiter): void {
     const { owner } = requestOf(waiter);
     if (owner === undefined) return;
     const waits = getOrCreate(this.#waitsOfOwner ??= new Map(), owner, () => new Set<Waiter>());
@@ -388,10 +445,7 @@ export class SessionLocks {
     waits.add(waiter);
   }
 
-  /** Records that a wait is over. */
-  removeWait(waiter: Waiter): void {
-    this.waiterCount--;
-    if (waiter instanceof Conversion) this.#conversions!.delete(waiter.id);
+  #unindexByOwner(waiter: Waiter): void {
     const { owner } = requestOf(waiter);
     if (owner === undefined) return;
     const waits = this.#waitsOfOwner!.get(owner)!;
@@ -450,6 +504,8 @@ export class Resource {
   yielding: Set<QueueEntry> | undefined = undefined;
   /** Created lazily, because most names are never contended. */
   queue: WaitQueue<QueueEntry> | undefined = undefined;
+  /** The waiters and conversions that have been passed. They only keep the name in use. Created lazily. */
+  passed: Set<Waiter> | undefined = undefined;
   /** The number of single-name waiters whose owner has other waits too. */
   branchingCount = 0;
   /** The holders per mode. Created for the second holder; until then, `heldModes` is enough. */
@@ -473,10 +529,10 @@ export class Resource {
 
   /** Whether it has neither holders nor waiters. */
   get empty(): boolean {
-    return this.held.size === 0 && this.waiting === 0;
+    return this.held.size === 0 && this.waiting === 0 && !this.passed?.size;
   }
 
-  /** The queue length, excluding conversions. */
+  /** The queue length, excluding conversions and passed waiters. */
   get waiting(): number {
     return this.queue?.size ?? 0;
   }
@@ -516,8 +572,8 @@ export class Resource {
         found.push(this.holdersIn(MODE_BIT[mode]).next().value!.request.conversion!);
       }
     }
-    const isFree = ({ mode, entry, arrival }: Conversion) =>
-      entry.resource === this && (skipped & MODE_BIT[mode]) === 0 &&
+    const isFree = ({ mode, entry, arrival, isPassed }: Conversion) =>
+      !isPassed && entry.resource === this && (skipped & MODE_BIT[mode]) === 0 &&
       (CONFLICTS[mode] & this.heldModesWithout(entry)) === 0 &&
       this.conversionsIn(CONFLICTS[mode], arrival).next().done;
     return found.filter((one) => one !== undefined).sort((a, b) => a.arrival - b.arrival).find(isFree);
@@ -597,7 +653,7 @@ export class Resource {
     (this.queue ??= new WaitQueue<QueueEntry>()).add(entry);
   }
 
-  /** Adds a conversion that has to wait. */
+  /** Adds a conversion that has to wait, and that has arrived after all others. */
   addConversion(conversion: Conversion): void {
     const { all, byMode } = this.#converting ??= { all: new Set(), byMode: emptyModeSets() };
     this.conversions = all.add(conversion);
@@ -605,7 +661,14 @@ export class Resource {
     this.convertingModes |= MODE_BIT[conversion.mode];
   }
 
-  /** Removes a conversion that has ended. */
+  /** Puts a conversion that was passed back into its place. */
+  insertConversion(conversion: Conversion): void {
+    const later = [...this.conversions].filter(({ arrival }) => arrival > conversion.arrival);
+    for (const each of later) this.removeConversion(each);
+    for (const each of [conversion, ...later]) this.addConversion(each);
+  }
+
+  /** Removes a conversion that has ended or is passed. */
   removeConversion(conversion: Conversion): void {
     const converting = this.#converting;
     assert(converting && converting.all.has(conversion), "a conversion is removed once");
@@ -634,54 +697,113 @@ export class Resource {
   }
 }
 
-const NO_SLOTS: readonly Resource[] = [];
-
-/** A store's resources by internal name, with an index of each semaphore's slots. */
+/** A store's resources by internal name, with the slots in use and the limit of each semaphore. */
 export class Resources extends ChurnMap<string, Resource> {
-  readonly #slots = new Map<string, (Resource | undefined)[]>();
-  /** The names in order, without slot suffixes. */
+  readonly #heldSlots = new Map<string, HeldSlots<QueueEntry>>();
+  readonly #limits: Map<string, SlotLimit>;
+  /** The names that are in use or have a limit, in order and without slot suffixes. */
   readonly names: SortedKeys = new SortedKeys({
-    count: () => this.size,
-    has: (name) => !this.isUnused(name),
-    keys: () => Array.from(this.keys(), withoutSlot),
+    count: () => this.size + this.#limits.size,
+    has: (name) => this.isListed(name),
+    keys: () => [...Array.from(this.keys(), withoutSlot), ...this.#limits.keys()],
   });
+
+  /** `limits` has the limits by name, and receives their changes. */
+  constructor(limits: Map<string, SlotLimit> = new Map()) {
+    super();
+    this.#limits = limits;
+  }
+
+  get limits(): ReadonlyMap<string, SlotLimit> {
+    return this.#limits;
+  }
 
   /** Whether nobody holds or waits for the name or any of its slots. */
   isUnused(name: string): boolean {
-    return !this.has(name) && (this.#slots.size === 0 || !this.#slots.has(name));
+    return !this.has(name) && (this.#heldSlots.size === 0 || !this.#heldSlots.has(name));
+  }
+
+  /** Whether the name is in use or has a limit. */
+  isListed(name: string): boolean {
+    return !this.isUnused(name) || this.#limits.has(name);
   }
 
   /** Adds the resource for a name that is not in use. */
   create(name: string, account?: string): Resource {
     const resource = new Resource(name, account, this);
     this.set(name, resource);
-    if (resource.slot > 0) getOrCreate(this.#slots, withoutSlot(name), () => [])[resource.slot] = resource;
     this.names.added(resource.slot === 0 ? name : withoutSlot(name));
     return resource;
   }
 
   /** Removes a resource that has neither holders nor waiters. Returns whether it was removed. */
-  removeIfEmpty({ empty, name, slot }: Resource): boolean {
+  removeIfEmpty({ empty, name }: Resource): boolean {
     if (!empty) return false;
     const wasListed = this.delete(name);
-    if (!wasListed) return false;
-    this.names.deleted();
-    if (slot === 0) return true;
-    const slots = this.#slots.get(withoutSlot(name))!;
-    slots[slot] = undefined;
-    slots.length = slots.findLastIndex((each) => each !== undefined) + 1;
-    if (slots.length === 0) this.#slots.delete(withoutSlot(name));
-    return true;
+    if (wasListed) this.names.deleted();
+    return wasListed;
   }
 
-  /** Returns a name's slots other than slot 0, indexed by slot number. Empty if none is in use. */
-  otherSlots(name: string): readonly (Resource | undefined)[] {
-    return this.#slots.get(name) ?? NO_SLOTS;
+  /** Sets the limit of a semaphore, or clears it. */
+  setLimit(name: string, limit: SlotLimit | undefined): void {
+    if (limit) {
+      this.#limits.set(name, limit);
+      this.names.added(name);
+    } else {
+      this.#limits.delete(name);
+      this.names.deleted();
+    }
   }
 
-  /** Returns the resources in use for a name and its slots below `end`, in slot order. */
-  withSlots(name: string, end?: number): Resource[] {
-    return [this.get(name), ...this.otherSlots(name).slice(0, end)].filter((each) => each !== undefined);
+  /** Records the slots of a semaphore's lock. `minimumHoldEndMs` is -Infinity without a minimum hold. */
+  holdSlots({ command: { names: [name] }, entries }: LockRequest, minimumHoldEndMs: number): void {
+    const held = getOrCreate(this.#heldSlots, name!, () => new HeldSlots());
+    for (const entry of entries) held.add(entry.resource.slot, entry, minimumHoldEndMs);
+  }
+
+  /** Reverses {@link holdSlots}. */
+  dropSlots({ command: { names: [name] }, entries }: LockRequest): void {
+    const held = this.#heldSlots.get(name!)!;
+    for (const { resource } of entries) held.remove(resource.slot);
+    if (held.count === 0) this.#heldSlots.delete(name!);
+  }
+
+  /** Returns the slots of a semaphore that are in use, or undefined if there are none. */
+  heldSlots(name: string): HeldSlots<QueueEntry> | undefined {
+    return this.#heldSlots.get(name);
+  }
+
+  /** Yields the semaphores that have both holders and a queue. */
+  *awaitedSemaphores(): Generator<Resource> {
+    for (const name of this.#heldSlots.keys()) {
+      const resource = this.get(name);
+      if (resource?.waiting) yield resource;
+    }
+  }
+
+  /** Returns the holders of a name, or of its slots in slot order. */
+  holdersOf(name: string): Iterable<QueueEntry> {
+    return this.#heldSlots.get(name) ?? this.get(name)?.held ?? [];
+  }
+
+  /** Returns the number of {@link holdersOf}. */
+  holderCountOf(name: string): number {
+    return this.#heldSlots.get(name)?.count ?? this.get(name)?.held.size ?? 0;
+  }
+
+  /** Yields the requests that wait for a name, in queue order, and then those that have been passed. */
+  *waitersOf(name: string): Generator<QueueEntry, undefined> {
+    const resource = this.get(name);
+    if (resource?.queue) yield* resource.queue.inOrder();
+    for (const waiter of resource?.passed ?? []) {
+      if (waiter instanceof LockRequest) yield waiter.entries.find((entry) => entry.resource === resource)!;
+    }
+  }
+
+  /** Returns the number of {@link waitersOf}. */
+  waiterCountOf(name: string): number {
+    const { waiting = 0, passed = [] } = this.get(name) ?? {};
+    return waiting + [...passed].filter((waiter) => waiter instanceof LockRequest).length;
   }
 }
 

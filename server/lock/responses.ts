@@ -13,7 +13,8 @@ import type {
   LossReason,
   Party,
 } from "../../client/protocol/messages.ts";
-import { clientText } from "../../client/protocol/text.ts";
+import { durationText } from "../../client/protocol/duration.ts";
+import { clientText, limitText } from "../../client/protocol/text.ts";
 import type { Admitter } from "./admission.ts";
 import type {
   EffectSink,
@@ -29,7 +30,8 @@ import { maxHoldEndMs, minimumHoldEndMs } from "./expiry.ts";
 import { endingOf } from "./observer.ts";
 import { pathAt, publicGrants } from "./paths.ts";
 import { isSubtreeName, slotOf, withoutSlot, withoutSubtreeSuffix } from "./internal_names.ts";
-import { publicName } from "./slots.ts";
+import { retryAfterMs } from "./retry_after.ts";
+import { limitFor, publicName } from "./slots.ts";
 import {
   Conversion,
   type LockRequest,
@@ -93,7 +95,7 @@ export class Responder {
   }
 
   /** Refuses a request that is blocked by other requests or an external program, or whose file is pending. */
-  blocked(waiter: Waiter, code: "BUSY" | "TIMEOUT"): Ending {
+  blocked(waiter: Waiter, code: "BUSY" | "TIMEOUT", now: number): Ending {
     const blockedBy: Party[] = [];
     const named = new Set<LockRequest>();
     let isHeld = false;
@@ -113,32 +115,40 @@ export class Responder {
       return this.#refuseWaiter(waiter, { code: "STORE_UNAVAILABLE", message });
     }
     const isPending = blockedBy.length === 0 && names.some((name) => this.#admitter.isPending(name));
-    const why = isPending ? "the store has not responded yet" : describeBlockers(blockedBy, session);
-    const message = `${errorPrefix(waiter)}: ${why}.`;
+    const limit = limitFor(requestOf(waiter));
+    const reasons = limit ? [limitText(limit.slots, limit.by)] : [];
+    if (blockedBy.length > 0) reasons.push(describeBlockers(blockedBy, session));
+    else if (!limit) reasons.push(isPending ? "the store has not responded yet" : describeNoBlocker(waiter));
+    const retryAfter = retryAfterMs(waiter, now);
+    const message = `${errorPrefix(waiter)}: ${reasons.join(", and ")}.${retryAdvice(retryAfter)}`;
     const blockedAt = [...new Set(names.map(withoutSlot))];
-    return this.#refuseWaiter(waiter, { code, message, blockedBy, blockedAt });
+    return this.#refuseWaiter(waiter, {
+      code,
+      message,
+      blockedBy,
+      blockedAt,
+      limit: limit?.slots,
+      retryAfter,
+    });
   }
 
-  /** Describes the first holder or waiter that blocks a request, for the history. */
+  /** Describes the first holder or waiter that blocks a request, and the limit, for the history. */
   firstBlocker(waiter: Waiter): HistoryBlocker | undefined {
+    const limit = limitFor(requestOf(waiter));
+    const limited = limit && { limit: limit.slots, limitedBy: limit.by };
     for (const { request: { session, command, client }, resource, token } of blockersOf(waiter)) {
       const name = pathAt(command, resource.name) ?? withoutSlot(resource.name);
-      return {
-        name,
-        session: session.publicId,
-        client,
-        token: token || undefined,
-      };
+      return { name, session: session.publicId, client, token: token || undefined, ...limited };
     }
-    return undefined;
+    return limited && { name: requestOf(waiter).command.names[0]!, session: "", ...limited };
   }
 
   /**
    * Refuses a request at its deadline. A try-lock (`waitMs` 0) only times out when the store is slow, so the
    * name may well be free and the error is STORE_UNAVAILABLE.
    */
-  timedOut(waiter: Waiter, waitMs: number): Ending {
-    if (waitMs > 0) return this.blocked(waiter, "TIMEOUT");
+  timedOut(waiter: Waiter, waitMs: number, now: number): Ending {
+    if (waitMs > 0) return this.blocked(waiter, "TIMEOUT", now);
     const why = this.#admitter.outage === undefined ? "is slow or overloaded" : "is not responding";
     const message = `${errorPrefix(waiter)}: the store ${why}. Retry later.`;
     return this.#refuseWaiter(waiter, { code: "STORE_UNAVAILABLE", message });
@@ -255,7 +265,7 @@ function holderFields(lock: LockRequest, name: string, token: number, epochMs: n
   };
 }
 
-function waiterFields({ command: { take, priority } }: LockRequest): Partial<Party> {
+function waiterFields({ command: { slots, take = slots && 1, priority } }: LockRequest): Partial<Party> {
   return { ...(take === undefined ? {} : { take }), ...(priority ? { priority } : {}) };
 }
 
@@ -331,10 +341,30 @@ export function describeCycle(cycle: readonly CycleStep[], epochMs: number): Cyc
   });
 }
 
-/** Summarizes a request's blockers for an error message. An empty list implies an external process. */
+/**
+ * Rebuilds the message of a refusal without naming other clients. `omission` is a sentence that says why.
+ */
+export function briefMessage({ cycle, limit, retryAfter }: Refused, omission: string): string {
+  const busy = limit === undefined ? "held or requested by others" : limitText(limit);
+  const why = cycle ? "deadlock detected" : `it is ${busy}`;
+  return `Cannot grant the lock: ${why}.${retryAdvice(retryAfter)} ${omission}`;
+}
+
+function retryAdvice(retryAfterMs: number | undefined): string {
+  return retryAfterMs === undefined
+    ? ""
+    : ` Retry in ${durationText(Math.ceil(retryAfterMs / 1_000) * 1_000)}.`;
+}
+
+/** Explains why a request that nothing in the table blocks was not granted. */
+function describeNoBlocker(waiter: Waiter): string {
+  const isPresent = requestOf(waiter).session.presence === "present";
+  return isPresent ? "held by another process" : "this client was disconnected or did not respond";
+}
+
+/** Summarizes a request's blockers, of which there is at least one, for an error message. */
 function describeBlockers(blockedBy: readonly Party[], session: string): string {
-  const first = blockedBy[0];
-  if (!first) return "held by another process";
+  const first = blockedBy[0]!;
   const who = first.session === session
     ? "this client itself"
     : clientText(first.client, `session ${first.session}`);
@@ -354,7 +384,7 @@ function describeBlockers(blockedBy: readonly Party[], session: string): string 
 
 /** Formats a request for a message: `"a", "b" and 3 more in EX mode`, or `2 of 5 slots of "a"`. */
 export function describeRequest(
-  { command: { names: all, paths: names = all, mode, slots, take } }: Pick<LockRequest, "command">,
+  { command: { names: all, paths: names = all, mode, slots, take = 1 } }: Pick<LockRequest, "command">,
 ): string {
   if (slots !== undefined) return `${take} of ${slots} slots of "${names[0]}"`;
   const shown = names.slice(0, 2).join('", "');

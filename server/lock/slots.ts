@@ -1,16 +1,20 @@
 /**
- * Semaphores. Each slot is an ordinary lock with its own fencing token. A request with N slots competes for
- * slots 0 to N-1. It waits in the queue of the name itself, and its slots are chosen when it is granted.
+ * Semaphores. Each slot is an ordinary lock with its own fencing token. A request waits in the queue of the
+ * name itself, and gets the lowest free slots when it is first in line and fits into its size [P-104]. An
+ * operator's limit lowers that size [P-207].
  *
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
-import { BREAK_LOCKS_MAX } from "../../client/protocol/limits.ts";
-import type { Acquire, Break } from "./commands.ts";
-import { CONFLICTS } from "../../client/protocol/modes.ts";
-import { isAhead, type Rank } from "./queue.ts";
+import { BREAK_LOCKS_MAX, LIMITED_NAMES_MAX } from "../../client/protocol/limits.ts";
+import { take } from "../runtime/portable.ts";
+import type { Acquire, Break, LimitChange, SlotLimit } from "./commands.ts";
+import { isAhead } from "./queue.ts";
 import type { LockRequest, QueueEntry, Resource, Resources } from "./request.ts";
 import { slotName, slotOf, withoutSlot } from "./internal_names.ts";
+
+/** How many waiters are checked for their size when a semaphore is described. */
+const SIZED_WAITERS_MAX = 1_000;
 
 /** Converts an internal name to what clients see: the lock name and, for a semaphore, the slot number. */
 export function publicName(
@@ -21,54 +25,99 @@ export function publicName(
 }
 
 /** Returns the largest size that a semaphore's users requested, or undefined for an ordinary lock. */
-export function slotsOf(resources: readonly Resource[]): number | undefined {
-  let slots = 0;
-  for (const { held, queue } of resources) {
-    slots = Math.max(slots, held.first?.request.command.slots ?? 0, queue?.slotsMax ?? 0);
-  }
-  return slots || undefined;
+export function slotsOf(resources: Resources, name: string): number | undefined {
+  if (!isSemaphore(resources, name)) return undefined;
+  const users = [...resources.holdersOf(name), ...take(resources.waitersOf(name), SIZED_WAITERS_MAX)];
+  return users.reduce((slots, { request }) => Math.max(slots, request.command.slots!), 0);
+}
+
+/** Whether a name is in use as a semaphore. */
+function isSemaphore(resources: Resources, name: string): boolean {
+  if (resources.heldSlots(name)) return true;
+  return resources.has(name) && resources.waitersOf(name).next().value?.request.command.slots !== undefined;
+}
+
+/** Returns the operator's limit if it lowers the size of a request. Taking all slots ignores the limit. */
+export function limitFor({ command: { slots, take, names }, entry }: LockRequest): SlotLimit | undefined {
+  if (slots === undefined || take === slots) return undefined;
+  const limit = entry.resource.all.limits.get(names[0]!);
+  return limit && limit.slots < slots ? limit : undefined;
+}
+
+/** Returns how many slots may be in use after a semaphore's request has been granted. */
+export function sizeFor(request: LockRequest): number {
+  return limitFor(request)?.slots ?? request.command.slots!;
+}
+
+/** Whether a request cannot be granted until the limit changes. Such a request holds up nobody. */
+export function isAboveLimit(request: LockRequest): boolean {
+  return request.requiredCount > sizeFor(request);
+}
+
+/** Yields the waiters of a semaphore in queue order, except those above its limit. */
+export function slotWaiters(semaphore: Resource): Iterable<QueueEntry> {
+  return semaphore.queue?.slotWaiters(limitOf(semaphore)) ?? [];
+}
+
+/** Returns the waiter that a semaphore grants next. */
+export function firstInLine(semaphore: Resource): QueueEntry | undefined {
+  return semaphore.queue?.slotWaiters(limitOf(semaphore)).next().value;
+}
+
+/** Returns how many slots the {@link slotWaiters} take together. */
+export function slotsWanted(semaphore: Resource): number {
+  return semaphore.queue?.slotsWanted(limitOf(semaphore)) ?? 0;
 }
 
 /**
- * Yields the semaphore waiters that are first in line for some slots, each with the lowest of those slots.
- * Unless the semaphore is being resized, that is only the first waiter.
+ * Returns how many slots the waiters ahead of a request take. A refusal must not visit a long queue, so the
+ * result counts the whole queue for a new request, and only the first waiter for one that is queued.
  */
-export function* firstInLine({ queue }: Resource): Generator<readonly [waiter: QueueEntry, from: number]> {
-  const slotsMax = queue?.slotsMax;
-  if (!slotsMax) return;
-  let from = 0;
-  for (const waiter of queue.inOrder()) {
-    const { slots } = waiter.request.command;
-    if (slots !== undefined && slots > from) yield [waiter, from];
-    from = Math.max(from, slots ?? 1);
-    if (from >= slotsMax) return;
-  }
+export function slotsWantedBefore(request: LockRequest): number {
+  const first = waiterAhead(request);
+  if (!first) return 0;
+  return request.hasWaited ? first.requiredCount : slotsWanted(request.entry.resource);
 }
 
-/** Returns the lowest slot that no waiter ahead of `rank` competes for. */
-export function firstUncontestedSlot(resource: Resource | undefined, rank: Rank): number {
-  if (!resource?.queue?.size) return 0;
-  const slotsMax = Math.max(1, resource.queue.slotsMax);
-  let from = 0;
-  for (const { request } of resource.queue.inOrder()) {
-    if (!isAhead(request, rank) || from === slotsMax) break;
-    from = Math.max(from, request.command.slots ?? 1);
-  }
-  return from;
+function limitOf({ all, name }: Resource): number {
+  return all.limits.get(name)?.slots ?? Infinity;
 }
 
-/** Yields the internal names of a request's slots that nobody holds, lowest first. */
-export function* freeSlots(
-  resources: Resources,
-  { names: [name = ""], slots = 0 }: Pick<Acquire, "names" | "slots">,
-  from: number,
-): Generator<string> {
-  const others = resources.otherSlots(name);
-  for (let slot = from; slot < slots; slot++) {
-    const resource = slot === 0 ? resources.get(name) : others[slot];
-    const isHeld = resource && (resource.modesAhead & CONFLICTS.EX) !== 0;
-    if (!isHeld) yield slotName(name, slot);
+/** Returns the first waiter in line, if it is ahead of a new or waiting request. */
+function waiterAhead(request: LockRequest): LockRequest | undefined {
+  const first = firstInLine(request.entry.resource)?.request;
+  return first && isAhead(first, request) ? first : undefined;
+}
+
+/** Returns how many slots must be freed before `wantedCount` more fit into the size of a request. */
+export function missingSlotCount(request: LockRequest, wantedCount: number): number {
+  const { all, name } = request.entry.resource;
+  return (all.heldSlots(name)?.count ?? 0) + wantedCount - sizeFor(request);
+}
+
+/** Whether holders, earlier waiters or the limit keep a new or waiting request from its slots. */
+export function areSlotsBlocked(request: LockRequest): boolean {
+  return missingSlotCount(request, request.requiredCount) > 0 || waiterAhead(request) !== undefined;
+}
+
+/** Returns the internal names of a semaphore's lowest `count` free slots. */
+export function freeSlots({ all, name }: Resource, count: number): string[] {
+  const slots = all.heldSlots(name)?.lowestFree(count) ?? Array.from({ length: count }, (_, slot) => slot);
+  return slots.map((slot) => slotName(name, slot));
+}
+
+/** Returns an error if a limit cannot be set. */
+export function refuseLimit(resources: Resources, { name, slots }: LimitChange): Fault | undefined {
+  if (slots === undefined) return undefined;
+  if (!resources.isUnused(name) && !isSemaphore(resources, name)) {
+    const message = `Cannot limit "${name}": the name is in use as an ordinary lock. ` +
+      "A limit applies only to requests that have slots.";
+    return { code: "BAD_REQUEST", message };
   }
+  if (resources.limits.has(name) || resources.limits.size < LIMITED_NAMES_MAX) return undefined;
+  const message =
+    `Cannot limit "${name}": ${LIMITED_NAMES_MAX} names have a limit already. Clear some of them.`;
+  return { code: "LIMIT", message };
 }
 
 /** Returns an error if a name would be in use both as a semaphore and as an ordinary lock. */
@@ -77,12 +126,7 @@ export function refuseSlots(
   { names, slots }: Pick<Acquire, "names" | "slots">,
 ): Fault | undefined {
   for (const name of names) {
-    const own = resources.get(name);
-    const user = own?.held.first ?? own?.queue?.inOrder().next().value;
-    const isMixed = slots === undefined
-      ? user?.request.command.slots !== undefined || resources.otherSlots(name).length > 0
-      : user !== undefined && user.request.command.slots === undefined;
-    if (!isMixed) continue;
+    if (resources.isUnused(name) || isSemaphore(resources, name) === (slots !== undefined)) continue;
     const [ours, theirs] = slots === undefined ? ["without", "a semaphore"] : ["with", "an ordinary lock"];
     const message = `Cannot lock "${name}" ${ours} slots: the name is in use as ${theirs}. ` +
       "Either all clients or none must specify slots. To close a semaphore, take all of its slots.";
@@ -112,14 +156,11 @@ export function findBreakTargets(
   // Keyed by request, because a lock on several slots may have the same token in each.
   const targets = new Map<LockRequest, QueueEntry>();
   let other: QueueEntry | undefined;
-  for (const resource of resources.withSlots(name)) {
-    if (!isInSlot(resource.name, slot)) continue;
-    for (const entry of resource.held) {
-      if (targets.size === BREAK_LOCKS_MAX) break;
-      if (entry.mode === "NL") continue;
-      if (entry.token === token) targets.set(entry.request, entry);
-      else other ??= entry;
-    }
+  for (const entry of resources.holdersOf(name)) {
+    if (targets.size === BREAK_LOCKS_MAX) break;
+    if (entry.mode === "NL" || !isInSlot(entry.resource.name, slot)) continue;
+    if (entry.token === token) targets.set(entry.request, entry);
+    else other ??= entry;
   }
   return { targets: [...targets.values()], other };
 }

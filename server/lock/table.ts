@@ -17,7 +17,6 @@ import { isSameClient } from "../../client/protocol/text.ts";
 import { assert } from "../runtime/assert.ts";
 import { ChurnMap } from "../runtime/churn_map.ts";
 import { Deadlines, type Timers } from "../runtime/deadlines.ts";
-import { take } from "../runtime/portable.ts";
 import { Quotas } from "../runtime/quotas.ts";
 import { REQUEST_CANCELLED } from "../runtime/refusal.ts";
 import {
@@ -28,6 +27,7 @@ import {
   refuseMetadata,
   refuseRepeat,
   refuseValue,
+  refuseWait,
   superseded,
 } from "./refusals.ts";
 import { describeCycle, partyOf, renewed, Responder } from "./responses.ts";
@@ -39,6 +39,7 @@ import {
   type Convert,
   type EffectSink,
   type Ending,
+  type LimitChange,
   type LockCommand,
   type LockEvent,
   type Notes,
@@ -47,6 +48,7 @@ import {
   type SessionId,
   type SessionParams,
   type SetValue,
+  type SlotLimit,
 } from "./commands.ts";
 import { Expiry, maxHoldEndMs, minimumHoldEndMs } from "./expiry.ts";
 import { keptSessionId } from "./minimum_hold.ts";
@@ -67,6 +69,7 @@ import {
   Conversion,
   LockRequest,
   QueueEntry,
+  requestOf,
   type Resource,
   Resources,
   SessionLocks,
@@ -75,11 +78,13 @@ import {
 } from "./request.ts";
 import { withoutSlot } from "./internal_names.ts";
 import {
+  areSlotsBlocked,
   describeBreak,
   findBreakTargets,
   firstInLine,
-  firstUncontestedSlot,
   freeSlots,
+  missingSlotCount,
+  refuseLimit,
   refuseSlots,
 } from "./slots.ts";
 import { type Cycle, findCycle, passesWaiters } from "./wait_graph.ts";
@@ -93,6 +98,8 @@ export interface LockTableOptions {
   readonly effects: EffectSink;
   readonly timers: Timers;
   readonly limits: LockTableLimits;
+  /** The operators' limits by name. The table changes this map, which is how they get into the journal. */
+  readonly slotLimits?: Map<string, SlotLimit>;
   /** Returns the Unix time in milliseconds at monotonic zero, for reporting wall-clock times. */
   readonly epochMs: () => number;
 }
@@ -102,6 +109,8 @@ export interface TableJournal {
   openSession(session: SessionLocks, params: Partial<SessionParams>): void;
   /** Also covers the session's locks and waits. */
   endSession(session: SessionLocks): void;
+  /** The session's waits were passed, or have returned to their queues. */
+  changePresence(session: SessionLocks): void;
   /** A request was queued, granted, modified or removed. */
   change(request: LockRequest): void;
 }
@@ -144,7 +153,7 @@ const LONG_QUEUE = 64;
 export class LockTable {
   readonly sessions: ChurnMap<SessionId, SessionLocks> = new ChurnMap();
   /** The names that are held or waited for. */
-  readonly resources: Resources = new Resources();
+  readonly resources: Resources;
   readonly nestedWaits: NestedWaits = new NestedWaits(this.sessions);
   /** The number of held locks. A multi-name lock counts once. */
   lockCount = 0;
@@ -169,8 +178,11 @@ export class LockTable {
   /** Bytes of long names and metadata, per account. */
   readonly #metadataQuotas: Quotas;
   #arrivals = 0;
+  /** The conversions, and the waits that have an owner. Without any, `findCycle` cannot find a cycle. */
+  #ownedWaitCount = 0;
 
-  constructor({ admitter, journal, effects, timers, limits, epochMs }: LockTableOptions) {
+  constructor({ admitter, journal, effects, timers, limits, slotLimits, epochMs }: LockTableOptions) {
+    this.resources = new Resources(slotLimits);
     this.#deadlines = new Deadlines(timers, (waiter, now) => this.#expire(waiter, now));
     this.#admitter = admitter;
     this.#journal = journal;
@@ -233,9 +245,9 @@ export class LockTable {
     return count;
   }
 
-  /** Describes the cycles of nested requests that have lasted, and are probably deadlocks [P-196]. */
+  /** Describes the cycles that have lasted, and are probably deadlocks [P-196]. */
   lastingCycles(now: number): WaitCycle[] {
-    return this.nestedWaits.lastingCycles(now).map((steps) => {
+    return this.nestedWaits.lastingCycles(this.resources.awaitedSemaphores(), now).map((steps) => {
       return { waiters: describeCycle(steps.slice(0, CYCLE_PARTIES_MAX), this.#epochMs()) };
     });
   }
@@ -311,7 +323,9 @@ export class LockTable {
     if (isWait) {
       request.dueMs = endsMs;
       this.#enqueue(request);
-      return this.#announce(request);
+      if (session.presence !== "passed") return this.#announce(request);
+      session.markBlocked(request);
+      return this.#pass(request);
     }
     for (const entry of request.entries) {
       const { resource } = entry;
@@ -320,9 +334,7 @@ export class LockTable {
       // An open value was written by this holder, so it is not the value that was read at the grant.
       entry.value = entry.valueOpen ? undefined : this.#admitter.values.get(resource.name);
     }
-    request.state = "held";
-    session.add(request);
-    this.lockCount++;
+    this.#hold(request);
     this.#expiry.restore(request, endsMs, now);
   }
 
@@ -352,7 +364,80 @@ export class LockTable {
     this.#yields.onHold(this.sessions.get(id)?.requests.values());
   }
 
+  // Absent clients. See `Presence`.
+
+  /** PRESENT → ABSENT */
+  suspendWaits(session: SessionLocks): void {
+    assert(session.presence === "present", "only a present session becomes absent");
+    session.presence = "absent";
+  }
+
+  /** ABSENT → PASSED. All waits leave together, so that a multi-name request holds up none of its names. */
+  passWaits(session: SessionLocks, now: number): void {
+    assert(session.presence === "absent", "only an absent session is passed");
+    session.presence = "passed";
+    this.#journal?.changePresence(session);
+    const waiters = session.waiters();
+    for (const waiter of waiters) this.#pass(waiter);
+    for (const resource of resourcesOfWaits(waiters)) this.#reevaluate(resource, now);
+  }
+
+  /** ABSENT or PASSED → PRESENT */
+  resumeWaits(session: SessionLocks, now: number): void {
+    const werePassed = session.presence === "passed";
+    session.presence = "present";
+    if (werePassed) this.#journal?.changePresence(session);
+    const waiters = session.waiters();
+    if (werePassed) { for (const waiter of waiters) this.#returnToQueues(waiter); }
+    // After a takeover all clients resume at once, and most of them are behind another waiter.
+    const unblocked = waiters.filter((waiter) =>
+      waiter instanceof Conversion || waiter.state === "ended" || !isBlockedLocally(waiter)
+    );
+    for (const { name } of resourcesOfWaits(unblocked)) this.retry(name, now);
+    if (!werePassed) return;
+    for (const waiter of waiters) if (waiter.state === "waiting") this.#yields.onWait(waiter);
+  }
+
+  #pass(waiter: Waiter): void {
+    this.#leaveQueues(waiter);
+    requestOf(waiter).session.pass(waiter);
+    for (const { resource } of waitEntriesOf(waiter)) (resource.passed ??= new Set()).add(waiter);
+  }
+
+  /** Gives a waiter its place back, unless that would complete a cycle that has formed without it. */
+  #returnToQueues(waiter: Waiter): void {
+    for (const { resource } of waitEntriesOf(waiter)) resource.passed!.delete(waiter);
+    requestOf(waiter).session.unpass(waiter);
+    if (waiter instanceof Conversion) waiter.resource.insertConversion(waiter);
+    else for (const entry of waiter.entries) entry.resource.enqueue(entry);
+    const found = this.#ownedWaitCount > 0 ? findCycle(waiter, { isReturning: true }) : undefined;
+    // The waiter was accepted earlier, so a search that takes too long must not cost it its place.
+    const cycle = typeof found === "object" ? found : this.nestedWaits.findDeadlock(waiter);
+    if (!cycle) return this.nestedWaits.add(waiter);
+    const ending = this.#responder.deadlocked(waiter, cycle);
+    if (waiter instanceof Conversion) return this.#abortConversion(waiter, ending);
+    this.#responder.abandoned(waiter);
+    this.#end(waiter, ending);
+  }
+
   // Commands
+
+  /** Sets or clears an operator's limit, which applies to the waiters at once. Holders keep their slots. */
+  changeLimit(change: LimitChange, now: number): Fault | undefined {
+    const { name, slots, by } = change;
+    const refusal = refuseLimit(this.resources, change);
+    if (refusal) return refusal;
+    const at = Math.round(this.#epochMs() + now);
+    this.resources.setLimit(name, slots === undefined ? undefined : { slots, by, at });
+    this.#observers.onLimit(change);
+    this.#reevaluate({ name }, now);
+    return undefined;
+  }
+
+  /** Adds a limit from a backup, unless an operator has set one for the name since. */
+  importLimit(name: string, limit: SlotLimit): void {
+    if (!this.resources.limits.has(name)) this.resources.setLimit(name, limit);
+  }
 
   /** Grants, queues or refuses a request. The outcome is emitted as an effect, possibly later. */
   acquire(command: Acquire, now: number): void {
@@ -373,7 +458,7 @@ export class LockTable {
     const request = this.#createRequest(session, command, now);
     const entries = request.entries = this.#entriesFor(request);
     // A request that passes waiters can close a cycle even if it is granted at once.
-    const cycle = !isBlockedLocally(request) && passesWaiters(request) && findCycle(request);
+    const cycle = passesWaiters(request) && !isBlockedLocally(request) && findCycle(request);
     if (cycle) {
       this.#observeRefusal(request, this.#responder.deadlocked(request, cycle));
       for (const { resource } of entries) this.#dropIfEmpty(resource);
@@ -402,16 +487,14 @@ export class LockTable {
 
   /** Tries to reserve the names of a new request, unless other sessions block it. */
   #reserveNew(request: LockRequest): Outcome {
-    if (request.command.slots === undefined) {
-      return isBlockedLocally(request) ? "blocked" : this.#reserve(request);
-    }
-    return this.#reserveSlots(request, firstUncontestedSlot(request.entry.resource, request));
+    if (isBlockedLocally(request)) return "blocked";
+    return request.command.slots === undefined ? this.#reserve(request) : this.#reserveSlots(request);
   }
 
   /** Refuses the waiters that a new request replaces [P-111]. */
   #supersede(newer: LockRequest, now: number): void {
     const { command, session: { subject } } = newer;
-    const waiters = [...this.resources.get(command.names[0]!)?.queue?.inOrder() ?? []];
+    const waiters = [...this.resources.waitersOf(command.names[0]!)];
     const replaced = waiters.map(({ request }) => request).filter((request) =>
       request !== newer && request.command.supersedes && request.session.subject === subject &&
       hasSameNames(request.command, command)
@@ -568,6 +651,10 @@ export class LockTable {
     const keepsMinimumHold = extendsOnly && now + (atLeastMs ?? 0) < minimumHoldEndMs(held);
     if (atLeastMs !== undefined && !keepsMinimumHold) {
       held.command = { ...command, atLeastMs, atLeastFromMs: Math.ceil(now - held.sinceMs) };
+      if (command.slots !== undefined) {
+        this.resources.dropSlots(held);
+        this.resources.holdSlots(held, minimumHoldEndMs(held));
+      }
     }
     const newTtlMs = Math.max(renewal.ttlMs ?? ttlMs, Math.ceil(minimumHoldEndMs(held) - now));
     if (extendsOnly && now + newTtlMs < held.endsMs) return;
@@ -684,7 +771,7 @@ export class LockTable {
         this.#announce(waiter);
         continue;
       }
-      const ending = this.#responder.blocked(waiter, "BUSY");
+      const ending = this.#responder.blocked(waiter, "BUSY", now);
       this.#observeBlocked(waiter);
       if (waiter instanceof Conversion) this.#abortConversion(waiter, ending);
       else this.#end(waiter, ending);
@@ -806,10 +893,14 @@ export class LockTable {
         this.#queueOrRefuse(request, { isPending: this.#isPending(request) }, now);
         break;
       default:
-        this.#responder.refused(request.session.id, request.id, outcome);
-        this.#observers.onEnd(request, endingOf(outcome));
+        this.#refuseNew(request, outcome);
     }
     for (const { resource } of entries) this.#dropIfEmpty(resource);
+  }
+
+  #refuseNew(request: LockRequest, fault: Fault): void {
+    this.#responder.refused(request.session.id, request.id, fault);
+    this.#observers.onEnd(request, endingOf(fault));
   }
 
   /**
@@ -817,8 +908,11 @@ export class LockTable {
    */
   #queueOrRefuse(request: LockRequest, { isPending }: { readonly isPending: boolean }, now: number): void {
     if (request.isTry && !isPending) {
-      return this.#observeRefusal(request, this.#responder.blocked(request, "BUSY"));
+      return this.#observeRefusal(request, this.#responder.blocked(request, "BUSY", now));
     }
+    const refusal = refuseWait(request.session, request.command, this.#limits, this.#lockQuotas);
+    // On NFS, even a free name waits for its lock file. Such a request has been counted as a lock.
+    if (refusal && !isPending) return this.#refuseNew(request, refusal);
     const cycle = findCycle(request) ?? this.nestedWaits.findDeadlock(request);
     if (cycle) return this.#observeRefusal(request, this.#responder.deadlocked(request, cycle));
     if (request.isTry) request.dueMs = now + TRY_ADMISSION_MS;
@@ -876,14 +970,14 @@ export class LockTable {
   }
 
   /**
-   * The semaphore variant of `#reserve`. Requests admission for the lowest free slots, beginning at `from`,
-   * and makes them the request's entries.
+   * The semaphore variant of `#reserve`, for a request that the table has room for. Requests admission for
+   * the lowest free slots, and makes them the request's entries.
    */
-  #reserveSlots(request: LockRequest, from: number): Outcome {
+  #reserveSlots(request: LockRequest): AdmissionOutcome {
     const { session, command, requiredCount } = request;
-    // One spare, because an external program may have the lock file of slot 0.
-    const free = take(freeSlots(this.resources, command, from), requiredCount + 1);
-    if (free.length < requiredCount) return "blocked";
+    // An external program may have the lock file of slot 0. It then counts as a holder.
+    const spareCount = missingSlotCount(request, requiredCount + 1) > 0 ? 0 : 1;
+    const free = freeSlots(request.entry.resource, requiredCount + spareCount);
     const chosen: QueueEntry[] = [];
     let outcome: AdmissionOutcome = "external";
     for (const name of free) {
@@ -930,12 +1024,10 @@ export class LockTable {
   /** → HELD, for a request whose names are reserved. */
   #grant(request: LockRequest, now: number): void {
     const waitedMs = now - request.sinceMs;
-    request.state = "held";
     request.sinceMs = now;
     if (request.enclosing) request.command = { ...request.command, enclosing: undefined };
     for (const entry of request.entries) entry.value = this.#admitter.values.get(entry.resource.name);
-    request.session.add(request);
-    this.lockCount++;
+    this.#hold(request);
     this.#expiry.restart(request, now);
     this.#journal?.change(request);
     this.#observers.onGrant(request, waitedMs);
@@ -943,18 +1035,48 @@ export class LockTable {
     if (request.command.yieldNotice) this.#yields.onHold([request]);
   }
 
+  /** Counts a lock whose entries are among the holders of their names. */
+  #hold(lock: LockRequest): void {
+    lock.state = "held";
+    lock.session.add(lock);
+    this.lockCount++;
+    if (lock.command.slots === undefined) return;
+    this.resources.holdSlots(lock, minimumHoldEndMs(lock));
+    this.#yields.addSlotHolder(lock);
+  }
+
   /** → WAITING */
   #enqueue(request: LockRequest): void {
     request.session.add(request);
-    request.session.addWait(request);
+    this.#addWait(request);
     this.nestedWaits.add(request);
     for (const entry of request.entries) entry.resource.enqueue(entry);
     if (request.dueMs !== Infinity) this.#deadlines.add(request);
   }
 
+  #addWait(waiter: Waiter): void {
+    requestOf(waiter).session.addWait(waiter);
+    if (isOwned(waiter)) this.#ownedWaitCount++;
+  }
+
+  #removeWait(waiter: Waiter): void {
+    requestOf(waiter).session.removeWait(waiter);
+    if (isOwned(waiter)) this.#ownedWaitCount--;
+    this.#undecided.delete(waiter);
+  }
+
+  /** Unlinks a waiter from its names and its enclosing locks. */
+  #leaveQueues(waiter: Waiter): void {
+    this.nestedWaits.remove(waiter);
+    if (waiter.isPassed) {
+      for (const { resource } of waitEntriesOf(waiter)) resource.passed!.delete(waiter);
+    } else if (waiter instanceof Conversion) waiter.resource.removeConversion(waiter);
+    else for (const entry of waiter.entries) entry.resource.queue!.remove(entry);
+  }
+
   /** Tells watches, the observers and the holders that a request or conversion has to wait. */
   #announce(waiter: Waiter): void {
-    waiter.hasWaited = true;
+    requestOf(waiter).session.markBlocked(waiter);
     this.#observeBlocked(waiter);
     this.#responder.publish("waiting", waiter instanceof Conversion ? waiter.request : waiter);
     this.#yields.onWait(waiter);
@@ -971,12 +1093,14 @@ export class LockTable {
     }
     this.#forget(request, ending);
     if (state === "waiting") {
-      this.#undecided.delete(request);
-      for (const entry of entries) entry.resource.queue?.remove(entry);
-      this.nestedWaits.remove(request);
-      return session.removeWait(request);
+      this.#leaveQueues(request);
+      return this.#removeWait(request);
     }
     this.lockCount--;
+    if (request.command.slots !== undefined) {
+      this.resources.dropSlots(request);
+      this.#yields.removeSlotHolder(request);
+    }
     for (const entry of entries) {
       if (entry.valueOpen) this.#closeValue(entry, ending === RELEASED ? "released" : "died");
       entry.resource.drop(entry);
@@ -1019,14 +1143,12 @@ export class LockTable {
       changedAfterMs: Math.round(now - sinceMs),
     };
     const kept = new LockRequest(session, command, arrival, sinceMs);
-    kept.state = "held";
     kept.entries = entries.map(({ resource, mode, token }) => {
       return Object.assign(new QueueEntry(kept, resource, mode), { token });
     });
     for (const entry of kept.entries) entry.resource.hold(entry);
     session.highestId = kept.id;
-    session.add(kept);
-    this.lockCount++;
+    this.#hold(kept);
     this.#expiry.restore(kept, Math.min(minimumHoldEndMs(ended), ended.endsMs), now);
     this.#journal?.change(kept);
     this.#observers.onGrant(kept, 0);
@@ -1056,11 +1178,11 @@ export class LockTable {
   /** Handles the deadline of a wait or of a lock. */
   #expire(due: Waiter, now: number): void {
     if (due instanceof Conversion) {
-      this.#abortConversion(due, this.#responder.timedOut(due, due.waitMs));
+      this.#abortConversion(due, this.#responder.timedOut(due, due.waitMs, now));
       this.#reevaluate(due.resource, now);
     } else if (due.state === "held") this.#expiry.onDue(due, now);
     else {
-      const ending = this.#responder.timedOut(due, due.command.waitMs);
+      const ending = this.#responder.timedOut(due, due.command.waitMs, now);
       this.#responder.abandoned(due);
       this.#end(due, ending);
       for (const { resource } of due.entries) this.#reevaluate(resource, now);
@@ -1105,11 +1227,10 @@ export class LockTable {
     for (const each of touched) {
       touched.delete(each);
       if (each.conversions.size > 0) this.#promoteConversions(each, now);
-      if (each.queue?.size && !canSkipSearch(each)) this.#promoteWaiters(each, touched, now);
-      const hasSlotWaiterLeft = each.queue?.slotsMax ? this.#promoteSlotWaiter(each, now) : false;
-      // The next waiter may be content with other slots, so the name is evaluated again.
-      if (hasSlotWaiterLeft) touched.add(each);
-      else this.#settle(each);
+      if (each.queue?.isForSlots) this.#promoteSlotWaiters(each, now);
+      else if (each.queue?.size && !canSkipSearch(each)) this.#promoteWaiters(each, touched, now);
+      if (each.queue) this.#yields.askForSlots(each);
+      this.#settle(each);
     }
   }
 
@@ -1121,12 +1242,12 @@ export class LockTable {
 
   /** Grants the next waiters of a name. Names that must be processed again are added to `touched`. */
   #promoteWaiters(resource: Resource, touched: Set<Resource>, now: number): void {
-    /** The modes and requests that an external program has just blocked. */
+    /** The modes and requests that an external program has just blocked, or whose first waiter is absent. */
     let refusedModes = 0;
     const refused = new Set<LockRequest>();
     const isFree = (entry: QueueEntry) => entry.resource === resource || entry.resource.canGrant(entry);
     const ready = ({ request }: QueueEntry) =>
-      request.command.slots === undefined && !refused.has(request) && hasEnough(request, isFree);
+      isPresent(request) && !refused.has(request) && hasEnough(request, isFree);
     const touchOthers = (entries: readonly QueueEntry[]) => {
       // Deleting and re-adding moves each resource to the end of the work list.
       for (const { resource: other } of entries) {
@@ -1137,6 +1258,10 @@ export class LockTable {
     const promote = (head: QueueEntry) => {
       const { request } = head;
       const { entries } = request;
+      if (!isPresent(request)) {
+        refusedModes |= MODE_BIT[head.mode];
+        return;
+      }
       for (const entry of entries) entry.resource.queue?.remove(entry);
       const outcome = this.#reserve(request);
       if (outcome === "external") {
@@ -1161,26 +1286,26 @@ export class LockTable {
         found++;
       }
     } while (found > 0);
-    resource.queue!.isSearched = true;
+    // The waiters of a skipped mode have not been visited.
+    resource.queue!.isSearched = refusedModes === 0;
   }
 
-  /** Grants or refuses one waiter of a semaphore. Returns false if all must keep waiting. */
-  #promoteSlotWaiter(resource: Resource, now: number): boolean {
-    for (const [waiter, from] of firstInLine(resource)) {
-      const outcome = this.#reserveSlots(waiter.request, from);
-      if (outcome === "blocked" || outcome === "external") continue;
-      resource.queue!.remove(waiter);
-      this.#endWait(waiter.request, outcome, now);
-      return true;
+  /** Grants the next waiters of a semaphore, strictly in order. */
+  #promoteSlotWaiters(semaphore: Resource, now: number): void {
+    for (let first = firstInLine(semaphore); first; first = firstInLine(semaphore)) {
+      const { request } = first;
+      if (!isPresent(request) || missingSlotCount(request, request.requiredCount) > 0) return;
+      const outcome = this.#reserveSlots(request);
+      if (outcome === "external") return;
+      semaphore.queue!.remove(first);
+      this.#endWait(request, outcome, now);
     }
-    return false;
   }
 
   /** WAITING → HELD or ENDED, for a request that has left its queues. */
   #endWait(request: LockRequest, outcome: "granted" | Fault, now: number): void {
-    request.session.removeWait(request);
+    this.#removeWait(request);
     this.nestedWaits.remove(request);
-    this.#undecided.delete(request);
     if (outcome === "granted") return this.#grant(request, now);
     this.#responder.refused(request.session.id, request.id, outcome);
     this.#responder.abandoned(request);
@@ -1191,13 +1316,13 @@ export class LockTable {
 
   /** Converts to a stronger mode, queues the conversion, or refuses it. */
   #convertUp(conversion: Conversion, now: number): void {
-    const { resource, request: { session }, isTry } = conversion;
+    const { resource, isTry } = conversion;
     const isFree = resource.canConvert(conversion);
     if (!isFree && isTry) {
-      return this.#observeRefusal(conversion, this.#responder.blocked(conversion, "BUSY"));
+      return this.#observeRefusal(conversion, this.#responder.blocked(conversion, "BUSY", now));
     }
     conversion.request.conversion = conversion;
-    session.addWait(conversion);
+    this.#addWait(conversion);
     resource.addConversion(conversion);
     // Even an unblocked conversion jumps ahead of the queue, which can create a cycle through another request
     // of the same owner.
@@ -1207,7 +1332,7 @@ export class LockTable {
     const admission = isFree ? this.#admit(conversion) : "external";
     const isPending = isFree && admission === "external" && this.#isPending(conversion);
     if (admission === "external" && isTry && !isPending) {
-      this.#abortConversion(conversion, this.#responder.blocked(conversion, "BUSY"));
+      this.#abortConversion(conversion, this.#responder.blocked(conversion, "BUSY", now));
     } else if (admission !== "external") this.#decideConversion(conversion, admission, now);
     if (conversion.state === "ended") return this.#reevaluate(resource, now);
     if (isTry) conversion.dueMs = now + TRY_ADMISSION_MS;
@@ -1242,12 +1367,13 @@ export class LockTable {
 
   /** Grants the conversions that are no longer blocked. */
   #promoteConversions(resource: Resource, now: number): void {
-    // The modes that an external program blocks. Without them, the loop would retry one conversion forever.
+    // The modes that an external program blocks, or whose first conversion is absent. Without them, the loop
+    // would retry one conversion forever.
     let refusedModes = 0;
     for (;;) {
       const conversion = resource.nextConversion(refusedModes);
       if (!conversion) return;
-      const admission = this.#admit(conversion);
+      const admission = isPresent(conversion.request) ? this.#admit(conversion) : "external";
       if (admission === "external") refusedModes |= MODE_BIT[conversion.mode];
       else this.#decideConversion(conversion, admission, now);
     }
@@ -1272,14 +1398,11 @@ export class LockTable {
 
   /** Unlinks a conversion without changing the lock's mode. */
   #endConversion(conversion: Conversion): void {
-    const { request, resource } = conversion;
-    request.session.removeWait(conversion);
-    this.nestedWaits.remove(conversion);
+    this.#leaveQueues(conversion);
+    this.#removeWait(conversion);
     conversion.state = "ended";
-    this.#undecided.delete(conversion);
-    request.conversion = undefined;
+    conversion.request.conversion = undefined;
     this.#deadlines.remove(conversion);
-    resource.removeConversion(conversion);
   }
 }
 
@@ -1294,6 +1417,19 @@ function resourcesOfAll(requests: readonly LockRequest[]): Set<Resource> {
   return new Set(requests.flatMap(({ entries }) => entries.map(({ resource }) => resource)));
 }
 
+function resourcesOfWaits(waiters: readonly Waiter[]): Set<Resource> {
+  return new Set(waiters.flatMap(waitEntriesOf).map(({ resource }) => resource));
+}
+
+function isPresent({ session }: LockRequest): boolean {
+  return session.presence === "present";
+}
+
+/** Whether the actor of a wait can hold a lock meanwhile. See `wait_graph.ts`. */
+function isOwned(waiter: Waiter): boolean {
+  return waiter instanceof Conversion || waiter.owner !== undefined;
+}
+
 /**
  * Whether a long queue can be skipped because no blocker has left since the last search. Without this check,
  * every path lock would scan all the waiters under each of its ancestors.
@@ -1302,8 +1438,10 @@ function canSkipSearch({ queue, conversions }: Resource): boolean {
   return !!queue?.isSearched && queue.multiNameCount >= LONG_QUEUE && conversions.size === 0;
 }
 
-/** Whether the table's holders and waiters leave a new request too few of its names. */
-function isBlockedLocally({ entries, requiredCount }: LockRequest): boolean {
+/** Whether the table's holders and waiters leave a request too few of its names or slots. */
+function isBlockedLocally(request: LockRequest): boolean {
+  if (request.command.slots !== undefined) return areSlotsBlocked(request);
+  const { entries, requiredCount } = request;
   return requiredCount === entries.length
     ? entries.some((entry) => !entry.resource.canGrant(entry))
     : entries.filter((entry) => entry.resource.canGrant(entry)).length < requiredCount;

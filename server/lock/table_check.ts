@@ -10,13 +10,14 @@ import {
   isSingleName,
   LockRequest,
   type QueueEntry,
+  requestOf,
   type Resource,
   type SessionLocks,
   type Waiter,
 } from "./request.ts";
 import { compatible, MODE_BIT } from "../../client/protocol/modes.ts";
 import { isAhead } from "./queue.ts";
-import { firstUncontestedSlot, freeSlots } from "./slots.ts";
+import { areSlotsBlocked } from "./slots.ts";
 import type { LockTable } from "./table.ts";
 
 /**
@@ -38,25 +39,40 @@ export function checkInvariants(
       if (request.state === "held") locks++;
     }
     const waiters = [...session.requests.values(), ...session.conversions.values()];
-    nestedWaits += waiters.filter(({ enclosing }) => enclosing).length;
+    nestedWaits += waiters.filter(({ enclosing, isPassed }) => enclosing && !isPassed).length;
     deadlines += waiters.filter(({ heapIndex }) => heapIndex !== -1).length;
   }
   for (const [name, resource] of table.resources) {
     assert(resource.name === name, "resources are keyed by name");
     assert(!resource.empty, `resource ${name} has a holder or waiter`);
-    entries -= checkHeld(resource) + checkQueue(resource);
+    entries -= checkHeld(resource) + checkQueue(resource) + checkPassed(resource);
   }
   assert(
     entries === 0,
     "resources and sessions have the same number of entries",
   );
+  checkHeldSlots(table);
   assert(table.deadlineCount === deadlines, "every deadline belongs to an active request or conversion");
   assert(table.nestedWaits.size === nestedWaits, "exactly the nested waits have enclosing locks");
   assert(table.lockCount === locks, "lockCount equals the number of held locks");
 }
 
+function checkHeldSlots(table: LockTable): void {
+  const counts = new Map<string, number>();
+  for (const { state, entries, command: { names: [name = ""], slots } } of table.allRequests()) {
+    if (state !== "held" || slots === undefined) continue;
+    assert(entries.every(({ resource }) => resource.slot < slots), "a slot is below the size of its request");
+    counts.set(name, (counts.get(name) ?? 0) + entries.length);
+  }
+  for (const [name, count] of counts) {
+    const holders = [...table.resources.holdersOf(name)].filter(({ request }) => request.state === "held");
+    const isCounted = holders.length === count && table.resources.holderCountOf(name) === count;
+    assert(isCounted, "a semaphore counts exactly its held slots");
+  }
+}
+
 function checkSession(session: SessionLocks, isHeldExternally: (name: string) => boolean): void {
-  let [waiting, names] = [0, 0];
+  let [waiting, names, awaitedNames] = [0, 0, 0];
   for (const [id, request] of session.requests) {
     assert(request.id === id && request.session === session, "requests are keyed by session and id");
     assert(id <= session.highestId, "no request has an id above the highest one");
@@ -71,6 +87,7 @@ function checkSession(session: SessionLocks, isHeldExternally: (name: string) =>
     } else checkDeadline(request);
     if (request.state !== "waiting") continue;
     waiting++;
+    if (request.hasWaited) awaitedNames += request.command.names.length;
     if (request.command.slots === undefined) checkBlocked(request, request.entries, isHeldExternally);
     else checkSlotsBlocked(request, isHeldExternally);
   }
@@ -81,12 +98,20 @@ function checkSession(session: SessionLocks, isHeldExternally: (name: string) =>
       "a conversion is keyed by id and linked from its lock",
     );
     assert(request.state === "held" && state !== "ended", "a listed conversion is pending on a held lock");
-    assert(entry.resource.conversions.has(conversion), "a conversion is listed on its resource");
+    assert(
+      entry.resource.conversions.has(conversion) !== conversion.isPassed,
+      "a conversion is listed on its resource, unless it has been passed",
+    );
     checkDeadline(conversion);
     waiting++;
     checkBlocked(conversion, [entry], isHeldExternally);
   }
   assert(names === session.names, "the session's name count matches its requests");
+  assert(awaitedNames === session.awaitedNames, "the session's count of awaited names matches its waits");
+  assert(
+    session.waiters().every(({ isPassed }) => isPassed === (session.presence === "passed")),
+    "the waits of a session are passed together",
+  );
   checkOwners(session);
   assert(waiting === session.waiterCount, "the session's wait count matches its waiters");
 }
@@ -102,7 +127,7 @@ function checkOwners({ requests, requestsOfOwner, waitsOfOwner }: SessionLocks):
   for (const ofOwner of requestsOfOwner.values()) owned -= ofOwner.size;
   assert(owned === 0, "requestsOfOwner contains no ended requests");
   for (const [owner, waits] of waitsOfOwner) {
-    const known = [...waits].every((waiter) => waiter.state === "waiting");
+    const known = [...waits].every((waiter) => waiter.state === "waiting" && !waiter.isPassed);
     assert(known && waits.size > 0 && requestsOfOwner.has(owner), "waitsOfOwner contains only active waits");
   }
 }
@@ -118,19 +143,39 @@ function checkBlocked(
   isHeldExternally: (name: string) => boolean,
 ): void {
   const resources = entries.map(({ resource }) => resource);
-  if (resources.some(({ name }) => isHeldExternally(name))) return;
+  if (isAbsent(waiter) || resources.some(({ name }) => isHeldExternally(name))) return;
   const enough = waiter instanceof LockRequest ? waiter.requiredCount : 1;
   const blocked = enough === entries.length
     ? !blockersOf(waiter).next().done
     : entries.filter((entry) => blockersAt(entry).next().done).length < enough;
-  assert(blocked, `request ${waiter.id}, which waits for ${resources[0]?.name}, has a blocker`);
+  assert(
+    blocked || resources.some(isHeldUp),
+    `request ${waiter.id}, which waits for ${resources[0]?.name}, has a blocker`,
+  );
 }
 
 function checkSlotsBlocked(request: LockRequest, isHeldExternally: (name: string) => boolean): void {
-  const { id, command, requiredCount, entry: { resource } } = request;
-  const free = [...freeSlots(resource.all, command, firstUncontestedSlot(resource, request))];
-  const isBlocked = free.length < requiredCount || free.some(isHeldExternally);
-  assert(isBlocked, `request ${id}, which waits for ${resource.name}, has too few free slots`);
+  const { id, entry: { resource: { name } } } = request;
+  const isBlocked = isAbsent(request) || areSlotsBlocked(request) || isHeldExternally(name);
+  assert(isBlocked, `request ${id}, which waits for ${name}, has too few free slots`);
+}
+
+function isAbsent(waiter: Waiter): boolean {
+  return requestOf(waiter).session.presence !== "present";
+}
+
+/** Whether a name has an absent waiter, which may hold up others even if they are compatible with it. */
+function isHeldUp({ queue, conversions }: Resource): boolean {
+  return [...conversions, ...Array.from(queue?.inOrder() ?? [], ({ request }) => request)].some(isAbsent);
+}
+
+/** Checks the passed waiters, and returns how many of them have an entry of their own. */
+function checkPassed({ passed = new Set() }: Resource): number {
+  assert(
+    [...passed].every(({ state, isPassed }) => state === "waiting" && isPassed),
+    "passed waits are waiting",
+  );
+  return [...passed].filter((waiter) => waiter instanceof LockRequest).length;
 }
 
 /** Checks the holder list and returns its length. */

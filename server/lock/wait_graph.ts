@@ -6,7 +6,8 @@
  * wait of B ahead of it. Only a request that waits or passes other waiters can create a cycle, so each such
  * request is checked first, and refused if it would deadlock.
  *
- * Cycles through an any-of request are not detected. For nested requests, see `nested_waits.ts`.
+ * Cycles through an any-of request or a semaphore are not detected here. For nested requests, see
+ * `nested_waits.ts`, and for semaphores `stuck_semaphores.ts`.
  *
  * Source: R. C. Holt, "Some Deadlock Properties of Computer Systems", ACM Computing Surveys 4 (3), 1972.
  *
@@ -25,12 +26,16 @@ import {
   waitEntriesOf,
   type Waiter,
 } from "./request.ts";
+import { isAboveLimit, slotWaiters } from "./slots.ts";
 
 /** One step of a cycle: `waiter` waits for `blocker`, which belongs to the next step's waiter. */
 export interface CycleStep {
   readonly waiter: Waiter;
   readonly blocker: QueueEntry;
 }
+
+/** For each waiter that a search has reached, the step that has led to it. */
+export type Steps = Map<Waiter, { readonly from: Waiter; readonly blocker: QueueEntry }>;
 
 /** A cycle, or "too long" if the search was abandoned after {@link SEARCH_STEPS_MAX} steps. */
 export type Cycle = readonly CycleStep[] | "too long";
@@ -51,13 +56,14 @@ type Actor = LockRequest | string;
  * A conversion, or a request whose priority passes other waiters, also makes those waiters wait for its
  * actor. Suppose A waits for x, which B holds, and B waits for y. If A now passes B in the queue of y, the
  * two wait for each other, although A's new request is not blocked by B. In that case the search starts at
- * every wait of the actor.
+ * every wait of the actor. A waiter that `isReturning` to its place after it was passed is like a new one,
+ * except that a conversion can then be ahead of other conversions.
  */
-export function findCycle(newcomer: Waiter): Cycle | undefined {
+export function findCycle(newcomer: Waiter, { isReturning = false } = {}): Cycle | undefined {
   if (isAnyOf(newcomer)) return undefined;
   const isConversion = newcomer instanceof Conversion;
   const passing = !isConversion && passesWaiters(newcomer) ? newcomer : undefined;
-  if (!passing && !canBeWaitedFor(newcomer)) return undefined;
+  if (!passing && !(isConversion && isReturning) && !canBeWaitedFor(newcomer)) return undefined;
   const goal = actorOf(requestOf(newcomer));
   const waitsOfHolder = (holder: LockRequest) => actorOf(holder) === goal ? [newcomer] : waitsOf(holder);
   const isOnlyWait = !find(waitsOf(requestOf(newcomer)), (wait) => wait !== newcomer);
@@ -78,10 +84,10 @@ export function isDeadEnd(start: Waiter, waitsOfHolder: (holder: LockRequest) =>
   const reached = new Set(requested);
   // Taking more steps than there are waiters to skip would cost more than it saves.
   let stepsLeft = 0;
-  for (const { held, queue, waiting, branchingCount } of reached) {
-    if (branchingCount > 0 || (queue?.multiNameCount ?? 0) > 0) return false;
+  for (const { all, name, queue, waiting, branchingCount } of reached) {
+    if (branchingCount > 0 || queue?.isForSlots || (queue?.multiNameCount ?? 0) > 0) return false;
     stepsLeft += Math.min(waiting, SEARCH_STEPS_MAX);
-    for (const { request } of held) {
+    for (const { request } of all.holdersOf(name)) {
       if (--stepsLeft < 0) return false;
       for (const wait of waitsOfHolder(request)) {
         for (const { resource } of waitEntriesOf(wait)) {
@@ -117,7 +123,7 @@ function searchFrom(
   passing: LockRequest | undefined,
 ): Cycle | undefined {
   const visited = new Set<Actor>();
-  const steps = new Map<Waiter, { readonly from: Waiter; readonly blocker: QueueEntry }>();
+  const steps: Steps = new Map();
   const walk = new BlockerWalk();
   for (const waiter of frontier) {
     if (walk.count + frontier.length > SEARCH_STEPS_MAX) return "too long";
@@ -142,11 +148,15 @@ function searchFrom(
 
 /**
  * Whether this is an any-of or semaphore request. Another name or slot may still become free for it, so a
- * cycle through it need not be a deadlock, and reporting one would refuse a request that could succeed.
+ * cycle through it need not be a deadlock, and reporting one would refuse a request that could succeed. A
+ * request for a semaphore of one slot needs every holder to leave, like an ordinary lock, unless it is
+ * paused.
  */
 export function isAnyOf(waiter: Waiter): boolean {
   if (waiter instanceof Conversion) return false;
-  return waiter.requiredCount < waiter.entries.length || (waiter.command.slots ?? 1) > 1;
+  const { slots } = waiter.command;
+  if (slots === undefined) return waiter.requiredCount < waiter.entries.length;
+  return slots > 1 || isAboveLimit(waiter);
 }
 
 /**
@@ -190,18 +200,18 @@ function actorOf(request: LockRequest): Actor {
   return owner === undefined ? request : `${request.session.id} ${owner}`;
 }
 
-/** Returns all waits of the actor of a request. */
+/** Returns all waits of the actor of a request, except those that have been passed. */
 export function waitsOf(request: LockRequest): Iterable<Waiter> {
   const { owner } = request;
   if (owner !== undefined) return request.session.waitsOfOwner.get(owner) ?? [];
-  if (request.conversion) return [request.conversion];
-  return request.state === "waiting" ? [request] : [];
+  const wait = request.conversion ?? request;
+  return wait.state === "waiting" && !wait.isPassed ? [wait] : [];
 }
 
 /** Returns the cycle that a search has followed, given its last step. */
 export function trace(
   last: CycleStep,
-  steps: Map<Waiter, { readonly from: Waiter; readonly blocker: QueueEntry }>,
+  steps: Steps,
 ): CycleStep[] {
   const cycle = [last];
   for (let step = steps.get(last.waiter); step; step = steps.get(step.from)) {
@@ -233,14 +243,22 @@ export function* blockersOf(waiter: Waiter): Generator<QueueEntry> {
 
 /** Yields the entries that block a request on one name, including a semaphore's slots. */
 export function* blockersAt({ resource, mode, request }: QueueEntry): Generator<QueueEntry> {
+  if (request.command.slots !== undefined) return yield* blockersOfSlots(request);
   yield* conflictingHolders(resource, mode, request);
-  const { slots } = request.command;
-  for (const slot of slots === undefined ? [] : resource.all.otherSlots(resource.name).slice(0, slots)) {
-    if (slot) yield* conflictingHolders(slot, mode, request);
-  }
   for (const { entry } of resource.conversionsIn(CONFLICTS[mode])) yield entry;
   if (!resource.queue || !anyConflict(MODE_BIT[mode], resource.queue.modes)) return;
   for (const waiter of resource.queue.inOrder(CONFLICTS[mode])) {
+    if (!isAhead(waiter.request, request)) return;
+    yield waiter;
+  }
+}
+
+function* blockersOfSlots(request: LockRequest): Generator<QueueEntry> {
+  // Neither a release nor the end of another wait would help.
+  if (isAboveLimit(request)) return;
+  const { resource } = request.entry;
+  yield* resource.all.holdersOf(resource.name);
+  for (const waiter of slotWaiters(resource)) {
     if (!isAhead(waiter.request, request)) return;
     yield waiter;
   }
@@ -294,9 +312,14 @@ export class BlockerWalk {
   *#ofEntry({ resource, mode, request }: QueueEntry): Generator<QueueEntry> {
     const walks = getOrCreate(this.#requests, resource, () => new Map());
     const isFirst = !walks.has(mode);
-    const walk = getOrCreate(walks, mode, () => startWalk(resource.queue?.inOrder(CONFLICTS[mode]) ?? []));
+    const isForSlots = request.command.slots !== undefined;
+    const waiters = () => isForSlots ? slotWaiters(resource) : resource.queue?.inOrder(CONFLICTS[mode]) ?? [];
+    const walk = getOrCreate(walks, mode, () => startWalk(waiters()));
     this.count++;
-    if (isFirst) {
+    if (isFirst && isForSlots) {
+      this.count += resource.all.holderCountOf(resource.name);
+      yield* resource.all.holdersOf(resource.name);
+    } else if (isFirst) {
       this.count += resource.countIn(CONFLICTS[mode]);
       yield* conflictingHolders(resource, mode);
       for (const { entry } of resource.conversionsIn(CONFLICTS[mode])) yield entry;

@@ -1,5 +1,6 @@
 /**
- * Yield notices. A holder that has opted in is notified when its lock blocks a waiter.
+ * Yield notices. A holder that has opted in is notified when its lock blocks a waiter. Any holder of a
+ * semaphore can make room, so only as many are notified as the waiters need, the oldest first [P-53].
  *
  * @module
  */
@@ -17,11 +18,23 @@ import {
 } from "./request.ts";
 import { partyOf } from "./responses.ts";
 import { isSubtreeName, withoutSlot } from "./internal_names.ts";
+import { firstInLine, missingSlotCount, slotsWanted } from "./slots.ts";
+
+/** The holders of one semaphore that have opted in. */
+interface SlotHolders {
+  /** In the order of their grants. */
+  readonly all: Set<LockRequest>;
+  /** Those that have been notified for the current waiters, and how many slots they have. */
+  readonly asked: Set<LockRequest>;
+  askedSlotCount: number;
+}
 
 /** Sends the yield notices of one store. */
 export class YieldNotices {
   readonly #emit: EffectSink;
   readonly #epochMs: () => number;
+  /** By the name of the semaphore. */
+  readonly #slotHolders = new Map<string, SlotHolders>();
 
   /** `epochMs` returns the Unix time at monotonic zero. */
   constructor(emit: EffectSink, epochMs: () => number) {
@@ -31,6 +44,9 @@ export class YieldNotices {
 
   /** Notifies the holders that block a new waiter. */
   onWait(waiter: Waiter): void {
+    if (!(waiter instanceof Conversion) && waiter.command.slots !== undefined) {
+      return this.askForSlots(waiter.entry.resource, waiter.entry);
+    }
     for (const entry of waitEntriesOf(waiter)) {
       const { mode } = waiter instanceof Conversion ? waiter : entry;
       for (const holder of holdersToYield(entry.resource, mode, entry)) this.#notify(holder, entry);
@@ -38,8 +54,55 @@ export class YieldNotices {
   }
 
   /** Notifies each of `locks` that blocks an existing waiter, after a grant, an upgrade or a resume. */
-  onHold(locks: Iterable<LockRequest> | undefined): void {
-    for (const [holder, waiter] of locksToYield(locks)) this.#notify(holder, waiter);
+  onHold(locks: Iterable<LockRequest> = []): void {
+    const yielding = [...locks].filter(({ command, state }) => command.yieldNotice && state === "held");
+    const ordinary = yielding.filter(({ command }) => command.slots === undefined);
+    for (const [holder, waiter] of locksToYield(ordinary)) this.#notify(holder, waiter);
+    for (const lock of yielding) {
+      const { command: { names: [name] }, entry } = lock;
+      const semaphore = this.#slotHolders.get(name!)?.asked.has(lock) && entry.resource.all.get(name!);
+      const first = semaphore && firstInLine(semaphore);
+      if (first) this.#notify(entry, first);
+    }
+  }
+
+  /** Records a semaphore's new holder, if it has opted in. */
+  addSlotHolder(lock: LockRequest): void {
+    if (!lock.command.yieldNotice) return;
+    const create = (): SlotHolders => ({ all: new Set(), asked: new Set(), askedSlotCount: 0 });
+    getOrCreate(this.#slotHolders, lock.command.names[0]!, create).all.add(lock);
+  }
+
+  /** Reverses {@link addSlotHolder}. */
+  removeSlotHolder(lock: LockRequest): void {
+    if (!lock.command.yieldNotice) return;
+    const name = lock.command.names[0]!;
+    const holders = this.#slotHolders.get(name)!;
+    holders.all.delete(lock);
+    if (holders.asked.delete(lock)) holders.askedSlotCount -= lock.entries.length;
+    if (holders.all.size === 0) this.#slotHolders.delete(name);
+  }
+
+  /** Notifies further holders of a semaphore, until those that were notified can make room for its queue. */
+  askForSlots(semaphore: Resource, newcomer?: QueueEntry): void {
+    const holders = this.#slotHolders.size > 0 ? this.#slotHolders.get(semaphore.name) : undefined;
+    if (!holders) return;
+    const { all, asked } = holders;
+    const first = firstInLine(semaphore);
+    const missingCount = first ? missingSlotCount(first.request, slotsWanted(semaphore)) : 0;
+    if (!first || missingCount <= 0) {
+      // A holder may ignore a notice, so the next waiter starts with the oldest holder again.
+      asked.clear();
+      holders.askedSlotCount = 0;
+      return;
+    }
+    for (const lock of asked.size < all.size ? all : []) {
+      if (holders.askedSlotCount >= missingCount) return;
+      if (asked.has(lock)) continue;
+      asked.add(lock);
+      holders.askedSlotCount += lock.entries.length;
+      this.#notify(lock.entry, newcomer ?? first);
+    }
   }
 
   #notify({ request: { session, id, command }, resource }: QueueEntry, waiter: QueueEntry): void {
@@ -63,25 +126,19 @@ function needsYieldNotice(holder: QueueEntry, waiter: QueueEntry, mode: Mode): b
 }
 
 /** Returns the holders to notify of a new wait in `mode`. */
-function holdersToYield(resource: Resource, mode: Mode, waiter: QueueEntry): QueueEntry[] {
-  const slots = waiter.request.command.slots;
-  const holders: QueueEntry[] = [];
-  for (const { yielding, heldModes } of slots ? resource.all.withSlots(resource.name, slots) : [resource]) {
-    if (!yielding || (CONFLICTS[mode] & heldModes) === 0) continue;
-    for (const holder of yielding) if (needsYieldNotice(holder, waiter, mode)) holders.push(holder);
-  }
-  return holders;
+function holdersToYield({ yielding, heldModes }: Resource, mode: Mode, waiter: QueueEntry): QueueEntry[] {
+  if (!yielding || (CONFLICTS[mode] & heldModes) === 0) return [];
+  return [...yielding].filter((holder) => needsYieldNotice(holder, waiter, mode));
 }
 
 /** Yields each lock that is due a yield notice, together with its first waiter. */
 function* locksToYield(
-  locks: Iterable<LockRequest> = [],
+  locks: readonly LockRequest[],
 ): Generator<readonly [holder: QueueEntry, waiter: QueueEntry]> {
   // A search may scan thousands of waiters, so equivalent locks share the result. Two waiters are cached
   // because the first may be the holder's own conversion.
   const firstTwo = new Map<string, QueueEntry[]>();
-  for (const { command, entries, state } of locks) {
-    if (!command.yieldNotice || state !== "held") continue;
+  for (const { command, entries } of locks) {
     for (const holder of entries) {
       const { name } = holder.resource;
       const key = `${holder.mode} ${name}\0${pathAt(command, name)}`;
@@ -96,13 +153,12 @@ function* locksToYield(
 
 /** Yields the waiters that conflict with `holder`, starting with conversions (including its own). */
 function* waitersFor(holder: QueueEntry): Generator<QueueEntry> {
-  const { conversions, convertingModes, all, name, slot } = holder.resource;
-  const queue = slot === 0 ? holder.resource.queue : all.get(withoutSlot(name))?.queue;
+  const { conversions, convertingModes, queue } = holder.resource;
   const conflicting = CONFLICTS[holder.mode];
   if (conflicting & convertingModes) {
     for (const { entry, mode } of conversions) if (conflicting & MODE_BIT[mode]) yield entry;
   }
   for (const entry of queue?.inOrder(conflicting) ?? []) {
-    if (slot < (entry.request.command.slots ?? 1) && needsYieldNotice(holder, entry, entry.mode)) yield entry;
+    if (needsYieldNotice(holder, entry, entry.mode)) yield entry;
   }
 }

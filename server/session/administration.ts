@@ -1,6 +1,6 @@
 /**
- * Administrative operations: listing and kicking sessions, status, and drain. Changes are written to the
- * audit log.
+ * Administrative operations: listing and kicking sessions, limits, status, and drain. Changes are written to
+ * the audit log.
  *
  * @module
  */
@@ -8,7 +8,7 @@ import type { Checked, Health, ServerStatus, SessionState } from "../../client/p
 import { callerText } from "../auth/access.ts";
 import { visibleCycles, visibleTo } from "../auth/redaction.ts";
 import type { SessionLocks } from "../lock/request.ts";
-import { refuse } from "../runtime/refusal.ts";
+import { inBatch, Refusal, refuse } from "../runtime/refusal.ts";
 import { auditFields, type Caller } from "./session.ts";
 import type { Sessions } from "./sessions.ts";
 
@@ -81,6 +81,32 @@ export class Administration {
       sessions.terminate(session, why, by);
     });
     return {};
+  }
+
+  /** Sets or clears the limit of a semaphore [P-207]. */
+  changeLimit(
+    caller: Caller,
+    request: Checked<"setLimit"> | Checked<"clearLimit">,
+  ): { readonly previous: number | undefined } {
+    const { sessions: { store: { table }, watches, clock, audit }, batch } = this.#options;
+    const { name } = request;
+    const slots = request.op === "setLimit" ? request.limit : undefined;
+    const previous = table.resources.limits.get(name)?.slots;
+    if (slots === undefined && previous === undefined) return { previous };
+    const by = callerText(caller.access, caller.client);
+    inBatch(batch, () => {
+      const change = { name, slots, by, session: caller.id ?? "", request: request.id };
+      const refusal = table.changeLimit(change, clock.now());
+      if (refusal) throw new Refusal(refusal);
+      watches.resyncName(name);
+    });
+    audit(slots === undefined ? "limit.clear" : "limit.set", {
+      ...auditFields(caller),
+      name,
+      limit: slots,
+      previous,
+    });
+    return { previous };
   }
 
   status(caller: Caller): ServerStatus {

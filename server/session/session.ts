@@ -64,6 +64,7 @@ export interface SessionHost {
   readonly store: Store;
   readonly clock: Clock;
   dispatch(session: Session, command: Command): void;
+  readonly absentWaiters: { onWait(session: Session, now: number): void };
   detach(session: Session, listener: SessionListener): void;
   end(session: Session): void;
 }
@@ -148,6 +149,7 @@ export class Session implements Timed, Caller {
     // A drain refuses waits itself, and a watch never completes.
     this.#executingRequest = op === "acquire" || op === "convert" || op === "watch" ? undefined : id;
     this.#sessions.dispatch(this, command);
+    if (this.locks.waiterCount > 0) this.#sessions.absentWaiters.onWait(this, this.#sessions.clock.now());
     const isPending = this.#executingRequest !== undefined;
     if (isPending && this.responseDeadlineMs === Infinity) this.pendingResponses.add(id);
   }
@@ -269,6 +271,10 @@ export interface SessionListener {
   readonly forwarding?: Forwarding | undefined;
   /** When the client last sent something. Absent if the grace period counts from the disconnect. */
   readonly lastHeardMs?: number | undefined;
+  /** Set if the client responds to {@link ping}. */
+  readonly heartbeat?: object | undefined;
+  /** Prompts the client to send something. */
+  ping?(): void;
   /** Set if the connection was closed because the client had stopped sending. */
   readonly hasTimedOut?: boolean;
   /** The size of the output buffer. Absent in protocols without watches. */

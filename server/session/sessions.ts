@@ -16,8 +16,9 @@
  * | OPEN, DETACHED | ENDED | shutdown leaves the session for the next daemon [#handOver] |
  *
  * - OPEN: the listener receives every effect. The connection times out if the client is silent.
- * - DETACHED: locks and waits stay active until one grace period after the last message. Effects are dropped,
- *   because a resume reads the current state from the store. Only losses are remembered.
+ * - DETACHED: locks and waits remain until one grace period after the last message, but no wait is granted
+ *   (`absent_waiters.ts`). Effects are dropped, because a resume reads the current state from the store. Only
+ *   losses are remembered.
  * - ENDED: the session, its locks and its waits are gone from this daemon. The listener receives nothing
  *   more, and the session cannot be resumed here.
  *
@@ -41,10 +42,12 @@ import {
   type SessionId,
 } from "../lock/commands.ts";
 import { CLOSED, SERVER_STOPPED } from "../lock/observer.ts";
+import { briefMessage } from "../lock/responses.ts";
 import { Refusal, refuse, SHUTTING_DOWN } from "../runtime/refusal.ts";
 import { SortedKeys } from "../runtime/sorted_keys.ts";
 import type { RestoredSession, Store } from "../store/store.ts";
 import { type Access, accessOfRestored, type Authenticator } from "../auth/access.ts";
+import { AbsentWaiters } from "./absent_waiters.ts";
 import { Drain, type DrainHost } from "./drain.ts";
 import { EarlyReleases } from "./early_release.ts";
 import { LeaseRegistry } from "./leases/registry.ts";
@@ -69,6 +72,7 @@ export class Sessions {
   readonly store: Store;
   readonly clock: Clock;
   readonly authenticator: Authenticator;
+  readonly absentWaiters: AbsentWaiters;
   readonly drain: Drain;
   readonly earlyReleases: EarlyReleases;
   readonly leaseRegistry: LeaseRegistry;
@@ -115,6 +119,7 @@ export class Sessions {
     const leases = this.leaseRegistry = new LeaseRegistry({ ...options, counts: this.counts });
     this.drain = new Drain({ ...options, leases, all: () => this.all(), handOver: this.#handOver });
     this.store = options.store;
+    this.absentWaiters = new AbsentWaiters(options);
     this.earlyReleases = new EarlyReleases(options.store.table);
     this.store.isCongested = (id) =>
       (this.#sessions.get(id)?.listener?.unsentBytes ?? 0) >
@@ -333,6 +338,7 @@ export class Sessions {
   /** Starts granting, once all sessions are restored. */
   finishRestore(): void {
     const now = this.clock.now();
+    this.absentWaiters.onOutageOver(now);
     // Only a client that can resume still expects its waits. Any other would never learn of a grant, which
     // would block the name until the session expires.
     const unresumable = [...this.all()].filter(({ graceMs, proxy }) => graceMs === 0 || proxy !== undefined);
@@ -402,6 +408,7 @@ export class Sessions {
     this.#detached.add(session);
     this.#quotas.forceAdd(session.account);
     this.#evictionOrder.add(session);
+    this.absentWaiters.onAbsent(session, this.clock.now());
     this.store.updateSession(session.locks, session);
   }
 
@@ -516,6 +523,7 @@ export class Sessions {
     // Compare objects, because a proxy can open a new session with the same id.
     if (this.#sessions.get(session.id) !== session) return false;
     this.watches.endSession(session.id);
+    this.absentWaiters.forget(session);
     this.#sessions.delete(session.id);
     this.#ids.deleted();
     this.#cancelGracePeriod(session);
@@ -662,7 +670,5 @@ function mapNameParties<S extends NameState>(state: S, change: (party: Party) =>
 function withoutBlockers(refused: Refused): Refused {
   const { blockedBy, cycle, blockedAt: _, ...rest } = refused;
   if (!blockedBy && !cycle) return refused;
-  const why = cycle ? "deadlock detected" : "it is held or requested by others";
-  const message = `Cannot grant the lock: ${why}. Details omitted: too many unread responses.`;
-  return { ...rest, message };
+  return { ...rest, message: briefMessage(refused, "Details omitted: too many unread responses.") };
 }

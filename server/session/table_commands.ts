@@ -56,7 +56,7 @@ export function toAcquire(
     names: tree ? namesOfPaths(names) : names,
     mode: request.mode,
     paths: tree ? names : undefined,
-    take: request.take ?? (slots === undefined ? request.any : 1),
+    take: request.take ?? request.any,
     slots,
     waitMs: request.wait ?? Infinity,
     owner: request.owner,

@@ -172,12 +172,23 @@ export class Watches {
 
   /** Sends an event to every watch that matches its name and has permission to read it. */
   publish(event: LockEvent, now: number): void {
-    const { name } = event;
-    for (let length = 0; length <= name.length && length < this.#following.length; length++) {
-      const watches = this.#following[length]?.get(name.slice(0, length));
-      if (!watches) continue;
-      for (const watch of watches) this.#send(watch, event, now);
+    for (const watch of this.#watching(event.name)) {
+      if (this.#isSlow(watch.session)) this.#fallBehind(watch, now);
+      else {
+        this.#options.emit({
+          type: "event",
+          session: watch.session,
+          watch: watch.id,
+          seq: ++watch.seq,
+          event,
+        });
+      }
     }
+  }
+
+  /** Makes the watches of a name reload it, because it has changed in a way that has no event. */
+  resyncName(name: string): void {
+    for (const watch of this.#watching(name)) this.#fallBehind(watch, this.#options.clock.now());
   }
 
   /** Schedules a resync for every watch, because their permissions have changed. */
@@ -223,13 +234,20 @@ export class Watches {
     return watch;
   }
 
-  #send(watch: Watch, event: LockEvent, now: number): void {
-    const { session, id, pattern } = watch;
-    if (pattern && !pattern.matches(event.name)) return;
-    // Check the permission first: a resync would reveal that something happened to a hidden name.
-    if (!this.#options.mayRead(session, event.name)) return;
-    if (this.#isSlow(session)) return this.#fallBehind(watch, now);
-    this.#options.emit({ type: "event", session, watch: id, seq: ++watch.seq, event });
+  /**
+   * Returns the FOLLOWING watches that select a name and may read it. Even a resync would reveal a change.
+   */
+  #watching(name: string): Watch[] {
+    const found: Watch[] = [];
+    for (let length = 0; length <= name.length && length < this.#following.length; length++) {
+      const watches = this.#following[length]?.get(name.slice(0, length));
+      if (!watches) continue;
+      for (const watch of watches) {
+        const { session, pattern } = watch;
+        if ((!pattern || pattern.matches(name)) && this.#options.mayRead(session, name)) found.push(watch);
+      }
+    }
+    return found;
   }
 
   #isSlow(session: SessionId): boolean {

@@ -11,7 +11,7 @@
  * @module
  */
 import type { Fault } from "../../client/protocol/codes.ts";
-import { EXPLAIN_NAMES_MAX, WHO_PARTIES_MAX } from "../../client/protocol/limits.ts";
+import { EXPLAIN_NAMES_MAX, SLOTS_MAX, WHO_PARTIES_MAX } from "../../client/protocol/limits.ts";
 import type { ClientProfile, Guarantee, LockKind } from "../../client/protocol/messages.ts";
 import { CONFLICTS, type Mode } from "../../client/protocol/modes.ts";
 import type { Admission, Admitter, Candidate } from "../lock/admission.ts";
@@ -24,6 +24,7 @@ import type {
   LockCommand,
   SessionId,
   SessionParams,
+  SlotLimit,
 } from "../lock/commands.ts";
 import { union } from "../lock/mode.ts";
 import type { QueueEntry, SessionLocks } from "../lock/request.ts";
@@ -148,7 +149,16 @@ export class Store implements Admitter {
     });
     this.values = new Values(this.map(VALUES_MAP), limits);
     const epochMs = () => this.epochMs;
-    const table = this.table = new LockTable({ admitter: this, journal, effects, timers, limits, epochMs });
+    const slotLimits = this.map<SlotLimit>("limits");
+    const table = this.table = new LockTable({
+      admitter: this,
+      journal,
+      effects,
+      timers,
+      limits,
+      slotLimits,
+      epochMs,
+    });
     this.#jobs = this.map("jobs");
     this.recovery = new Recovery({
       saved: this.map("recovery"),
@@ -331,11 +341,12 @@ export class Store implements Admitter {
   ): RestoredSession | undefined {
     const session = this.table.restoreSession(id, saved.client, saved.sinceMs - epochMs, saved);
     session.highestId = highestId;
+    if (saved.areWaitsPassed) session.presence = "passed";
     this.#writer!.restoreSession(session, saved, requests.has(highestId) ? 0 : highestId);
     const { isKept } = session;
     if (isKept && requests.size === 0) this.table.endSession(id, this.#options.clock.now());
     if (isKept || saved.isConnectionless) return undefined;
-    const { client, sinceMs: _, detachedUntilMs, ...params } = saved;
+    const { client, sinceMs: _, areWaitsPassed: _passed, detachedUntilMs, ...params } = saved;
     return { id, client, ...params, dueMs: (detachedUntilMs ?? Infinity) - epochMs };
   }
 
@@ -408,8 +419,11 @@ export class Store implements Admitter {
 
   who(session: SessionId, request: number, name: string): void {
     this.#inspect({ session, request, name }, [name], (externalOf) => {
-      const state = nameState(this.table.resources, name, WHO_PARTIES_MAX, this.epochMs);
-      const paths = pathHolders(this.table.resources, name, {
+      const { resources } = this.table;
+      // `verify` and `break` must be able to find the holder of every slot.
+      const holdersMax = resources.heldSlots(name) ? SLOTS_MAX : WHO_PARTIES_MAX;
+      const state = nameState(resources, name, { holdersMax, waitersMax: WHO_PARTIES_MAX }, this.epochMs);
+      const paths = pathHolders(resources, name, {
         limit: WHO_PARTIES_MAX,
         epochMs: this.epochMs,
       });
@@ -446,7 +460,7 @@ export class Store implements Admitter {
       (found) => {
         const message = this.pauseTextFor(name);
         const own: ExternalMode = message ? { code: "STORE_UNAVAILABLE", message } : found.get(name) ?? null;
-        const isHeld = this.table.resources.withSlots(name).some(({ held }) => held.size > 0);
+        const isHeld = this.table.resources.holderCountOf(name) > 0;
         if (own && typeof own === "object" && !isHeld) return { type: "refused", session, request, ...own };
         return respond((each) => typeof found.get(each) === "string" ? found.get(each) as Mode : null);
       },

@@ -6,7 +6,7 @@ import { cpSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 import { connect } from "../../client/mod.ts";
 import { openHistory } from "../../server/history/open.ts";
-import { checkData, checkJournal, laterClock } from "../support/compatibility/checks.ts";
+import { checkData, checkJournal, checkLimit, laterClock } from "../support/compatibility/checks.ts";
 import { CURRENT_FIXTURE, FIXTURES, fixturesWith, storedFields } from "../support/compatibility/fixtures.ts";
 import { startOnNfs } from "../support/compatibility/nfs_daemon.ts";
 import { recordDirectory, recordEtcd } from "../support/compatibility/recorder.ts";
@@ -77,7 +77,9 @@ for (const { version, folder, readJson } of fixturesWith("directory.json")) {
         await client.break(name, { token: token!, reason: "its holder has stopped" });
       }
     }
-    await checkData(daemon, client, readJson("directory.json").lease.token);
+    const { lease, limit } = readJson("directory.json");
+    await checkData(daemon, client, lease.token);
+    if (limit !== undefined) await checkLimit(client, limit);
     const value = await client.request("held", (lock) => lock.value);
     deepEqual(value, { text: "\u0001".repeat(400), valid: false });
   });
@@ -94,7 +96,7 @@ for (const { version, folder, readJson } of fixturesWith("directory.json")) {
     await using client = await connect(daemon.url);
     const [app, rival] = ["app", "rival"].map((name) => ({ name, host: "app1" }));
     const times = { requested: RECORDED_AT_MS, granted: RECORDED_AT_MS, ended: RECORDED_AT_MS };
-    const { held: { token }, sequel } = readJson("directory.json");
+    const { held: { token }, sequel, limit } = readJson("directory.json");
     const entriesByName = {
       "past": [
         { outcome: "converted", mode: "PR", client: app, ...times },
@@ -111,6 +113,14 @@ for (const { version, folder, readJson } of fixturesWith("directory.json")) {
     };
     for (const [name, entries] of Object.entries(entriesByName)) {
       new Matcher().check((await client.history({ name })).entries, entries, name);
+    }
+    if (limit !== undefined) {
+      const { entries } = await client.history({ name: "limited" });
+      const changes = entries.filter(({ by }) => by === "rival@app1").map((
+        { outcome, limit },
+      ) => [outcome, limit]);
+      deepEqual(changes, [["limit-set", 5], ["limit-cleared", undefined], ["limit-set", 0]]);
+      equal(entries.at(-1)?.blocker?.limitedBy, "rival@app1");
     }
     if (sequel) {
       const { entries } = await client.history({ name: "minimum", client: "earlier" });

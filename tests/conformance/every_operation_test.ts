@@ -88,6 +88,7 @@ class Scene implements AsyncDisposable {
       await owner.run({ op: "release", lock });
     }
     await owner.run({ op: "pauseJob", name: "paused-job" });
+    await owner.run({ op: "setLimit", name: "limited", limit: 2 });
     const { lock, token } = await owner.run({ op: "acquire", name: "held", ttl: HOUR_MS });
     this.held = { session: owner.session, lock, token };
     const headers = { "idempotency-key": IDEMPOTENCY_KEY };
@@ -233,6 +234,8 @@ function nativeCases({ held: { session, lock, token }, lease }: Scene): Cases<ob
       pauseJob: requires("break", { name: "active-job" }),
       resumeJob: requires("break", { name: "paused-job" }),
       removeJob: requires("break", { name: "active-job" }),
+      setLimit: requires("break", { name: "limited", limit: 0 }),
+      clearLimit: requires("break", { name: "limited" }),
       sessions: requires("admin", {}),
       kick: requires("admin", { session, reason: "test" }),
       status: requires("monitor", {}),
@@ -349,6 +352,8 @@ function guardedRoutes({ held: { session, token } }: Scene): Cases<HttpCall>["gu
     "POST /v1/jobs/pause": requires("break", { query: "name=active-job" }),
     "POST /v1/jobs/resume": requires("break", { query: "name=paused-job" }),
     "DELETE /v1/jobs": requires("break", { query: "name=active-job" }),
+    "PUT /v1/limit": requires("break", { body: { name: "limited", limit: 0 } }),
+    "DELETE /v1/limit": requires("break", { query: "name=limited" }),
     "GET /v1/status": requires("monitor", {}),
     "GET /v1/statistics": requires("monitor", {}),
     "GET /v1/health": requires("monitor", {}),

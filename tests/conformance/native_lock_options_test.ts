@@ -216,13 +216,13 @@ testTwoPeers("[P-32] duplicate names are ignored, and 40 names fit", async (one)
 });
 
 testTwoPeers(
-  "[P-53] [P-104] a semaphore waiter is blocked by the holders of its own slots",
+  "[P-53] [P-104] a semaphore waiter is blocked by the holders of all slots",
   async (one, other) => {
     const acquire = { op: "acquire", name: "api" } as const;
     for (const id of [2, 3, 4]) await one.request({ id, ...acquire, slots: 3, yield: id === 3 });
     equal((await other.request({ id: 2, op: "who", name: "api" })).slots, 3);
     const { error } = await other.request({ id: 3, ...acquire, slots: 2, wait: 0 });
-    deepEqual(error.blockedBy.map(({ slot }: RawMessage) => slot), [0, 1]);
+    deepEqual(error.blockedBy.map(({ slot }: RawMessage) => slot), [0, 1, 2]);
     await other.send({ id: 4, ...acquire, slots: 2 });
     const { push, lock } = await one.receive();
     deepEqual([push, lock], ["yield", 3]);
@@ -251,7 +251,7 @@ testTwoPeers("[P-44] [P-104] breaking a slot does not affect the holders of othe
   equal(code, "STALE_TOKEN");
   equal(message, `Cannot break slot 1 of "api" with token ${token}: it is held with token ${second.token}.`);
   equal((await breakIn(2)).error.code, "NOT_HELD");
-  equal((await breakIn(1_024)).error.code, "BAD_REQUEST");
+  equal((await breakIn(10_000)).error.code, "BAD_REQUEST");
   deepEqual((await breakIn(0)).broken.map(({ request }: { request: number }) => request), [2]);
 });
 
@@ -274,7 +274,7 @@ rule(
   async ({ connect }) => {
     const peer = await connect();
     const cases: [object, RegExp][] = [
-      [{ name: "a", slots: 1_025 }, /field "slots": 1025 is not/],
+      [{ name: "a", slots: 10_001 }, /field "slots": 10001 is not/],
       [{ name: "a", slots: 2, mode: "PR" }, /field "slots": requires a single name in mode EX/],
       [{ names: ["a", "b"], slots: 2 }, /field "slots": requires a single/],
       [{ name: "a", take: 1 }, /field "take": requires a lock with slots/],

@@ -101,7 +101,7 @@ rule(
   },
 );
 
-rule("[P-15] a lock granted to a detached session is kept", async ({ connect }) => {
+rule("[P-15] [P-206] a detached waiter is granted only after its resume", async ({ connect }) => {
   const holder = await connect();
   await holder.request({ id: 2, op: "acquire", name: "a" });
   const { peer, resume, hello } = await openResumable(connect);
@@ -112,8 +112,9 @@ rule("[P-15] a lock granted to a detached session is kept", async ({ connect }) 
   await holder.request({ id: 3, op: "release", lock: 2 });
   equal((await holder.request({ id: 4, op: "acquire", name: "a", wait: 0 })).error.code, "BUSY");
   const again = await resumeSession(connect, resume);
-  deepEqual(again.hello.waiting, []);
-  const [{ token }] = again.hello.locks;
+  deepEqual([again.hello.waiting, again.hello.locks], [[2], []]);
+  const { lock, token } = await again.peer.receive();
+  equal(lock, 2);
   equal((await again.peer.request({ id: 2, op: "acquire", name: "a" })).token, token);
 });
 

@@ -239,11 +239,13 @@ rule(
     const several = await peer.request({ id: 4, op: "acquire", names: ["d", "e", "f", "g"] });
     match(
       several.error.message,
-      /--locks-per-session-max \(1 of 3 names in use, 4 requested\)\.$/,
+      /--locks-per-session-max \(0 of 3 names in use, 4 requested\)\.$/,
     );
     await peer.send({ id: 5, op: "acquire", names: ["b", "c"] });
     const waits = await peer.request({ id: 6, op: "acquire", name: "a" });
     match(waits.error.message, /--locks-per-session-max \(3 of 3 names in use, 1 requested\)\.$/);
+    ok((await peer.request({ id: 7, op: "acquire", name: "free" })).ok, "only waits are refused (L6)");
+    equal((await peer.request({ id: 8, op: "acquire", name: "a", wait: 0 })).error.code, "BUSY");
     await holder.request({ id: 6, op: "release", lock: 2 });
     equal((await peer.receive()).lock, 2);
   },

@@ -139,6 +139,7 @@ Deno.test("[H-19] responses match the documented schemas and statuses", async ()
   const peer = new RestPeer(daemon);
   const validator = new ResponseValidator(peer);
   await exerciseLockRoutes(validator);
+  await exerciseLimitRoutes(validator);
   await exerciseLeaseRoutes(validator, peer);
   await exerciseNameRoutes(validator, peer);
   await sendInvalidRequests(validator, await peer.acquire({ name: "bad" }));
@@ -158,6 +159,15 @@ Deno.test("[H-19] responses match the documented schemas and statuses", async ()
   }
   checkStatusCoverage(validator);
 });
+
+async function exerciseLimitRoutes(validator: ResponseValidator): Promise<void> {
+  for (const limit of [2, 0, -1]) {
+    await validator.call("setLimit", "PUT /v1/limit", { body: { name: "pool", limit } });
+  }
+  await validator.call("listNames", "GET /v1/names?name=pool");
+  await validator.call("clearLimit", "DELETE /v1/limit?name=pool");
+  await validator.call("clearLimit", "DELETE /v1/limit");
+}
 
 async function exerciseLockRoutes(validator: ResponseValidator): Promise<void> {
   const body = {

@@ -97,31 +97,30 @@ for (const [title, open] of Object.entries(STORE_HARNESSES)) {
     },
   );
 
-  test("[P-104] a request competes for its own number of slots while a semaphore is resized", async (requesters) => {
+  test("[P-104] [I-27] a smaller size counts the holders of all slots (L2)", async (requesters) => {
     const acquire = (session: string, slots: number) =>
-      requesters.acquire(session, { names: ["api"], mode: "EX", slots, take: 1 });
+      requesters.acquire(session, { names: ["api"], mode: "EX", slots });
     const release = async (id: string) =>
       (await requesters.release(id)).flatMap((effect) => slotsIn(effect).map((slot) => [idOf(effect), slot]));
-    await acquire("a", 2);
-    const [low] = await acquire("a", 2);
-    const [small] = await acquire("b", 2);
-    const [high, granted] = await acquire("c", 3);
-    deepEqual(slotsIn(granted), [2]);
-    const [large] = await acquire("b", 3);
-    await acquire("b", 3);
-    deepEqual(await release(high), [[large, 2]]);
-    deepEqual(await release(low), [[small, 1]]);
+    const held: string[] = [];
+    for (let count = 0; count < 8; count++) held.push((await acquire("a", 8))[0]);
+    for (const id of held.splice(0, 2)) await release(id);
+    const [[first, one], [second, two]] = [await acquire("b", 2), await acquire("c", 2)];
+    deepEqual([one, two], [undefined, undefined], "slots 0 and 1 are free, but six are in use");
+    for (const id of held.splice(0, 4)) deepEqual(await release(id), []);
+    deepEqual(await release(held[0]!), [[first, 0]]);
+    deepEqual(await release(held[1]!), [[second, 1]]);
   });
 
-  test(
-    "[P-104] a larger semaphore size does not overtake a waiter for the lower slots",
-    async (requesters) => {
-      const spec = { names: ["api"], mode: "EX" } as const;
-      await requesters.acquire("a", { ...spec, slots: 9, take: 1 });
-      await requesters.acquire("b", { ...spec, slots: 9, take: 9 });
-      deepEqual(slotsIn((await requesters.acquire("c", { ...spec, slots: 1_000, take: 2 }))[1]), [9, 10]);
-    },
-  );
+  test("[P-104] [I-16] a larger size does not overtake an earlier waiter", async (requesters) => {
+    const spec = { names: ["api"], mode: "EX" } as const;
+    const [held] = await requesters.acquire("a", { ...spec, slots: 1 });
+    const [small] = await requesters.acquire("b", { ...spec, slots: 1 });
+    const [large, none] = await requesters.acquire("c", { ...spec, slots: 10_000, take: 2 });
+    equal(none, undefined);
+    const grants = (await requesters.release(held)).filter(({ type }) => type === "granted");
+    deepEqual(grants.map((effect) => [idOf(effect), slotsIn(effect)]), [[small, [0]], [large, [1, 2]]]);
+  });
 
   test("[P-104] a name cannot be both a semaphore and an ordinary lock", async (requesters) => {
     const [plain, semaphore] = [{}, { slots: 3, take: 1 }];
@@ -233,6 +232,10 @@ async function runHistory(open: () => StoreHarness | Promise<StoreHarness>, seed
       ok(effect.fenced.every(({ slot = 0 }) => slot < slots), JSON.stringify({ seed, id }));
       const entries = effect.fenced.map(({ name, slot }) => slot === undefined ? name : `${name} ${slot}`);
       equal(new Set(entries).size, take ?? names.length, JSON.stringify({ seed, id, entries }));
+      const inUse = [...held.values()].flatMap((lock) => lock.entries).filter((entry) =>
+        entry.startsWith("api ")
+      );
+      ok(names[0] !== "api" || inUse.length + entries.length <= slots, JSON.stringify({ seed, id, inUse }));
       for (const [other, otherLock] of held) {
         const isShared = otherLock.entries.some((entry) => entries.includes(entry));
         const fits = !isShared || COMPATIBLE_MODES[mode].includes(otherLock.mode);

@@ -277,6 +277,21 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     response: "BreakResponse",
     refusals: ["STALE_TOKEN", ...OWN_LOCK],
   }),
+  operation("setLimit", "PUT /v1/limit", {
+    summary: "Limit a semaphore",
+    description:
+      "Lowers the size for all requests, including those that are waiting. 0 pauses the semaphore. Holders keep their slots. Requires the break permission.",
+    body: "LimitRequest",
+    response: "LimitResponse",
+    refusals: ["LIMIT", ...STORE],
+  }),
+  operation("clearLimit", "DELETE /v1/limit", {
+    summary: "Remove the limit of a semaphore",
+    description: "Succeeds even if there is no limit. Requires the break permission.",
+    parameters: ["name"],
+    response: "LimitResponse",
+    refusals: STORE,
+  }),
   operation("listSessions", "GET /v1/sessions", {
     summary: "List sessions",
     description: "Returns one page of this server's sessions. Requires the admin permission.",
@@ -499,6 +514,7 @@ const REQUEST_TYPES: Schemas = {
   value: { type: "string", maxLength: VALUE_BYTES_MAX },
   slots: { type: "integer", minimum: 1, maximum: SLOTS_MAX },
   slot: { type: "integer", minimum: 0, maximum: SLOTS_MAX - 1 },
+  slotLimit: { type: "integer", minimum: 0, maximum: SLOTS_MAX },
   id: { ...TOKEN, minimum: 1 },
   flag: BOOLEAN,
   time: COUNT,
@@ -704,7 +720,7 @@ const { properties: ACQUIRE } = body("acquire", {
   ttl: "Milliseconds until the lock expires unless renewed. Default: 30,000, or `atLeast` if longer.",
   any: "Acquire only this many of `names`, whichever are free first",
   slots: "Use the name as a semaphore with this many slots",
-  take: "The number of semaphore slots to acquire. Default: 1.",
+  take: "The number of semaphore slots to acquire. Default: 1. Taking all of them ignores a limit.",
   atLeast: "Minimum hold in milliseconds, even after a release. At most the server's graceMsMax.",
   priority: "Pass the waiters with a lower priority. Default: 0.",
   supersede: "Cancel your earlier waiting requests for the same names that also set this",
@@ -789,6 +805,8 @@ const SCHEMAS: Schemas = {
   JobList: response(OPERATIONS.jobs.response),
   RemoveJobResponse: response(OPERATIONS.removeJob.response),
   BreakRequest: body("break"),
+  LimitRequest: body("setLimit"),
+  LimitResponse: response(OPERATIONS.setLimit.response),
   KickRequest: body("kick"),
   EmptyRequest: closed({}),
   Grant: open(
@@ -843,6 +861,10 @@ const SCHEMAS: Schemas = {
     detail: { type: "string", description: "A human-readable message. Match on `code` instead of this." },
     code: { enum: Object.keys(ERROR_CODES) },
     blockedBy: responseType("party[]"),
+    retryAfter: {
+      ...COUNT,
+      description: "With BUSY and TIMEOUT: the milliseconds until a retry can succeed, if known",
+    },
     cycle: responseType("cycleParty[]"),
     version: { ...VERSION, description: "With STALE_VERSION: the current version of the lock" },
   }, ["type", "title", "status", "detail", "code"]),

@@ -70,7 +70,7 @@ export type HttpStatus = 404 | 405 | 406 | 413 | 415 | 426;
  * ```
  */
 export function problemResponse(
-  { code, message: detail, blockedBy, cycle, version }: ErrorBody,
+  { code, message: detail, blockedBy, retryAfter: retryAfterMs, cycle, version }: ErrorBody,
   { status: own, headers }: {
     readonly status?: HttpStatus | undefined;
     readonly headers?: HttpResponse["headers"];
@@ -83,7 +83,7 @@ export function problemResponse(
     headers: {
       "content-type": "application/problem+json",
       "cache-control": "no-store",
-      ...retryAfter(status),
+      ...retryAfter(status, retryAfterMs),
       ...(status === 401 ? { "www-authenticate": "Bearer" } : {}),
       ...headers,
     },
@@ -94,14 +94,16 @@ export function problemResponse(
       detail,
       code,
       blockedBy,
+      retryAfter: retryAfterMs,
       cycle,
       version,
     }),
   };
 }
 
-/** Returns a Retry-After header for retryable statuses. */
-export function retryAfter(status: number): HttpResponse["headers"] {
+/** Returns a Retry-After header if the time to retry is known, or the status is retryable. */
+export function retryAfter(status: number, afterMs?: number): HttpResponse["headers"] {
+  if (afterMs !== undefined) return { "retry-after": String(Math.ceil(afterMs / 1_000)) };
   return status === 503 || status === 429 ? { "retry-after": "1" } : {};
 }
 

@@ -112,6 +112,7 @@ const WITH_QUERY = [
   "/v1/jobs/resume",
   "/v1/lease",
   "/v1/lease/cancel",
+  "/v1/limit",
   "/v1/names",
   "/v1/sessions",
   "/v1/top",
@@ -220,7 +221,7 @@ function nameRoutes(context: HttpContext): Routes {
   };
 }
 
-/** Routes for the history, scheduled jobs [H-60] [H-61] and administration (section 4). */
+/** Routes for the history, scheduled jobs [H-60] [H-61], limits and administration (section 4). */
 function callRoutes({ dispatcher, sessions, statistics }: HttpContext): Routes {
   const call = (caller: Caller, op: Call["op"], fields: Fields) =>
     dispatcher.call(caller, readRest(op, fields) as Call);
@@ -241,6 +242,8 @@ function callRoutes({ dispatcher, sessions, statistics }: HttpContext): Routes {
     "POST /v1/jobs/pause": fromQuery("pauseJob"),
     "POST /v1/jobs/resume": fromQuery("resumeJob"),
     "DELETE /v1/jobs": fromQuery("removeJob"),
+    "PUT /v1/limit": fromBody("setLimit"),
+    "DELETE /v1/limit": fromQuery("clearLimit"),
     "GET /v1/status": fromQuery("status"),
     "GET /v1/statistics": (request) => {
       dispatcher.authorize(request.caller, readRest("status", {}));

@@ -236,7 +236,7 @@ function satisfies({ lock, state }: Lease, request: LeaseCommand, sharedCount: n
   const { command } = lock;
   const { names, mode, tree = false, any = names.length, slots, take = 1 } = request;
   const isSameKind = (command.paths !== undefined) === tree &&
-    (command.slots === undefined ? slots === undefined : slots !== undefined && take === command.take);
+    (command.slots === undefined ? slots === undefined : slots !== undefined && take === (command.take ?? 1));
   // A wait for any of several names may be granted all the others first.
   const isAnyOf = command.slots === undefined && command.take !== undefined;
   const spareCount = state === "waiting" && isAnyOf ? command.names.length - command.take : 0;

@@ -24,6 +24,8 @@ export interface SavedSession {
   readonly sinceMs: number;
   /** When the grace period ends, if the session is detached. */
   readonly detachedUntilMs?: number | undefined;
+  /** Set while its waits are outside their queues. Put back unchecked, they could complete a deadlock. */
+  readonly areWaitsPassed?: true | undefined;
   /** See `Store.validForMs`. */
   readonly validForMs?: number | undefined;
   /** The request id of the last resume, which makes its retry harmless. */
@@ -62,6 +64,7 @@ export const MAP_NAMES = [
   "idempotency",
   "job-notes",
   "jobs",
+  "limits",
   "recovery",
   "secrets",
   "terms",

@@ -204,6 +204,14 @@ export class JournalWriter implements TableJournal {
     this.#records.push([session.id, null, own.saved]);
   }
 
+  /** Records whether a session's waits have been passed. */
+  changePresence(session: SessionLocks): void {
+    const own = ownSessionOf(session);
+    if (!own?.saved) return;
+    own.saved = { ...own.saved, areWaitsPassed: session.presence === "passed" || undefined };
+    if (own.isSaved) this.#records.push([session.id, null, own.saved]);
+  }
+
   /** Removes a session and its locks. */
   endSession(session: SessionLocks): void {
     if (ownSessionOf(session)?.isSaved) this.#records.push([session.id, null]);

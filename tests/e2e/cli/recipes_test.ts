@@ -133,7 +133,7 @@ Deno.test("maintenance waits for a semaphore's holders, keeps later ones waiting
   write("maintenance.sh", "#!/bin/sh\ntouch begun; until [ -e end ]; do sleep 0.1; done; exit 3");
   const worker = await rival.acquire("api", { slots: 5 });
   await rejects(rival.acquire("api"), /To close a semaphore, take all of its slots/);
-  const [recipe = ""] = commandsOf("guides/semaphores", "Close it for maintenance");
+  const [recipe = ""] = commandsOf("guides/limits", "Close it for maintenance");
   await using maintenance = scene.start(["sh", "-c", recipe]);
   await eventually("it waits", async () => (await rival.who("api")).waitingCount > 0, LONG_MS);
   let hasStarted = false;
@@ -152,7 +152,7 @@ Deno.test("maintenance waits for a semaphore's holders, keeps later ones waiting
 Deno.test("the rate limit counts calls that fail or are killed", async () => {
   await using scene = await setUp();
   const { rival, write } = scene;
-  const [text = ""] = commandsOf("guides/semaphores", "Limit calls per minute");
+  const [text = ""] = commandsOf("guides/limits", "Limit calls per minute");
   const recipe = text.replace("--slots 20", "--slots 2 --grace 1s").replace("1m", "8s");
   const startMs = performance.now();
   for (const ending of ["exit 1", "kill -KILL $PPID"]) {

@@ -52,10 +52,20 @@ export async function checkData(daemon: DaemonAddress, client: Client, lastToken
   }
 }
 
+/** Checks the limit that is recorded since journal format 5. */
+export async function checkLimit(client: Client, limit: number): Promise<void> {
+  new Matcher().check(await client.who("limited"), {
+    limit,
+    limitedBy: "rival@app1",
+    limitedAt: RECORDED_AT_MS,
+  }, "who");
+  await rejects(client.acquire("limited", { slots: 2, wait: 0 }), /paused \(limit 0\) by rival@app1/);
+}
+
 /** Checks everything in a journal. `holder` has the recorded secrets and tokens. */
 export async function checkJournal(
   daemon: DaemonAddress,
-  { resume, held, lease, attemptIds, sequel }: RawMessage,
+  { resume, held, lease, attemptIds, sequel, limit }: RawMessage,
 ): Promise<void> {
   await using client = await connect(daemon.url);
   // A directory from another boot starts with a pause.
@@ -107,7 +117,10 @@ export async function checkJournal(
   await redelivered.release();
   await client.request("lease", { wait: 0 }, () => {});
   ok((await peer.request({ id: 106, op: "release", lock: held.lock })).ok);
-  equal((await client.who("held")).held[0]?.reason, "first");
+  // The waiters' client has not resumed, so they keep their order and are not granted.
+  const after = await client.who("held");
+  deepEqual([after.held, after.waiting.map(({ reason }) => reason)], [[], ["first", "second"]]);
+  if (limit !== undefined) await checkLimit(client, limit);
 }
 
 /** Checks what `recordSequel` has left. */

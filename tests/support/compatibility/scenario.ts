@@ -108,6 +108,13 @@ async function recordLocks(wire: Recording) {
   await wire.call("app", "acquire", { names: ["shared/a", "shared/b"], mode: "PR", maxHold: DAY_MS });
   await wire.call("app", "acquire", { name: "pool", slots: 2 });
   await wire.call("app", "acquire", { name: "tree", tree: true });
+  await wire.call("rival", "setLimit", { name: "limited", limit: 5 });
+  await wire.call("rival", "clearLimit", { name: "limited" });
+  await wire.rest("PUT /v1/limit", { name: "limited", limit: 7 });
+  await wire.rest("DELETE /v1/limit?name=limited");
+  await wire.call("rival", "setLimit", { name: "limited", limit: 0 });
+  await wire.call("app", "acquire", { name: "limited", slots: 2, wait: 0 });
+  await wire.call("app", "who", { name: "limited" });
   await wire.wait("rival", { name: "held", reason: "second" });
   await wire.wait("rival", { name: "held", reason: "first", priority: 5 });
   const lease = { name: "lease", key: "lease-key-0123456789" };
@@ -126,6 +133,7 @@ async function recordLocks(wire: Recording) {
     held: { lock: held.lock, token: held.token },
     lease: { ...lease, token: attempt.token },
     attemptIds,
+    limit: 0,
   };
 }
 

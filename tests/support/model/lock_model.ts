@@ -64,9 +64,9 @@ export class LockModel extends ModelTransitions {
     if (id <= highest) return refuse("NOT_HELD");
     const mine = this.requests.filter((one) => one.command.session === session);
     const { locksPerSessionMax } = this.#limits;
-    if (mine.flatMap(({ names }) => names).length + command.names.length > locksPerSessionMax) {
-      return refuse("LIMIT");
-    }
+    const exceedsLimit = (counted: readonly ModelRequest[]) =>
+      counted.flatMap(({ names }) => names).length + command.names.length > locksPerSessionMax;
+    if (exceedsLimit(mine.filter(({ state }) => state === "held"))) return refuse("LIMIT");
     const request = new ModelRequest(command, ++this.#arrivals, this.now);
     const result = this.requestBlockers(request).length > 0 ? undefined : this.admitAll(request);
     if (result === "broken") return refuse("STORE_UNAVAILABLE");
@@ -74,6 +74,7 @@ export class LockModel extends ModelTransitions {
       this.grant(request);
       for (const name of request.names) if (this.queue(name).length > 0) this.settle(name);
     } else if (wait === 0) return refuse(`BUSY ${this.by(request)}`);
+    else if (exceedsLimit(mine)) refuse("LIMIT");
     else if (this.#closesCycle(request)) refuse("DEADLOCK");
     else this.wait(request);
   }

@@ -130,7 +130,7 @@ export class LockPair {
     const formatParty = ({ session, request, mode }: Party) => `${session}${request} ${mode}`;
     const heldNames = new Map<string, number>();
     for (const name of fixture.table.resources.keys()) {
-      const { held, waiting } = nameState(fixture.table.resources, name, Infinity, 0);
+      const { held, waiting } = nameState(fixture.table.resources, name, { holdersMax: Infinity }, 0);
       const known = model.requests.filter((one) => one.names.includes(name));
       const formatted = (list: ModelRequest[]) =>
         list.map(({ command, mode }) => `${command.session}${command.id} ${mode}`);

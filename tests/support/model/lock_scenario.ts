@@ -13,6 +13,9 @@
  * a renew 3 ttl 60   -> ^a3 until 150  ?a3 20: it expires in 20 ms
  * c break x 1 why    -> broke a1, !a1 broken why   the lock of x with token 1
  * a end              ->                %b1 x a2: lock b1 should yield x to a2
+ * a 4 EX slots 8 take 2                a semaphore
+ * limit x 3                            sets an operator's limit; limit x none clears it
+ * a absent | passed | present          changes the session's presence
  * at 100             -> -b1 TIMEOUT    sets the clock and processes deadlines
  * world external     ->                admission: yes, external, pending or a code; world y external: y only
  * retry | lose | drain                 calls that table method for x, or for another name: lose y
@@ -78,7 +81,11 @@ function run(fixture: LockFixture, [who = "", verb = "", ...rest]: string[]): st
   } else if (who === "retry") fixture.retry(verb || "x");
   else if (who === "lose") table.lose(verb || "x", fixture.now);
   else if (who === "drain") fixture.drain();
-  else return runFor(fixture, who as SessionId, [verb, ...rest]);
+  else if (who === "limit") {
+    const slots = rest[0] === "none" ? undefined : Number(rest[0]);
+    const refusal = table.changeLimit({ name: verb, slots, by: "ana", session: "", request: 1 }, fixture.now);
+    return refusal ? [refusal.code] : [];
+  } else return runFor(fixture, who as SessionId, [verb, ...rest]);
   return [];
 }
 
@@ -93,6 +100,9 @@ function runFor(fixture: LockFixture, session: SessionId, args: string[]): strin
   const [verb = "", ...rest] = args;
   const lock = Number(rest[0]);
   if (verb === "end") table.endSession(session, now);
+  else if (verb === "absent") table.suspendWaits(table.sessions.get(session)!);
+  else if (verb === "passed") table.passWaits(table.sessions.get(session)!, now);
+  else if (verb === "present") table.resumeWaits(table.sessions.get(session)!, now);
   else if (verb === "off") fixture.release(session, lock, Number(rest[1] ?? lock));
   else if (verb === "cancel") return [`was ${fixture.cancel(session, lock)}`];
   else if (verb === "conv") {
@@ -115,7 +125,7 @@ function runFor(fixture: LockFixture, session: SessionId, args: string[]): strin
   return [];
 }
 
-const OPTIONS = ["wait", "owner", "ttl", "hold", "yield", "reason", "in"];
+const OPTIONS = ["wait", "owner", "ttl", "hold", "yield", "reason", "in", "slots", "take"];
 
 /** Parses an acquire's names and options. */
 export function parseAcquire(rest: string[]) {
@@ -129,6 +139,8 @@ export function parseAcquire(rest: string[]) {
     maxHoldMs: rest.includes("hold") ? Number(optionValue(rest, "hold")) : undefined,
     yieldNotice: rest.includes("yield"),
     enclosing: parseEnclosing(rest),
+    ...rest.includes("slots") && { slots: Number(optionValue(rest, "slots")) },
+    ...rest.includes("take") && { take: Number(optionValue(rest, "take")) },
   };
 }
 

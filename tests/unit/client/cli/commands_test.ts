@@ -99,7 +99,7 @@ Deno.test("programHelp lists the commands and notes those missing from the clien
 
 Deno.test("programHelp groups the commands by task and omits empty groups", () => {
   const text = programHelp(ALL);
-  match(text, /^Free stuck locks\n {2}break .*\n {2}kick .*\n\n/m);
+  match(text, /^Intervene\n {2}break .*\n {2}limit .*\n {2}kick .*\n\n/m);
   doesNotMatch(text, /coding agents/);
 });
 

@@ -1,7 +1,7 @@
 // The rows of the shared history: their stored format, and what a rebuild and an upload make of failures.
 import { deepEqual, match } from "node:assert/strict";
 import { Archive } from "../../../../server/history/archive.ts";
-import { decode, encode, type Header } from "../../../../server/history/parts.ts";
+import { decode, encode, type Header, TABLE_FORMAT } from "../../../../server/history/parts.ts";
 import { rebuild } from "../../../../server/history/rebuild.ts";
 import { Upload } from "../../../../server/history/upload.ts";
 import type { HeaderRow, PeriodWrite } from "../../../../server/store/history_table.ts";
@@ -83,7 +83,7 @@ Deno.test("a damaged row, a damaged header and a newer format are declared as ga
   match((await change((number) => number === 0, cut)).gaps[0]!.message, /damaged/);
   const newer = await change(
     (number) => number === 0,
-    (data) => encode({ ...decode<Header>(data), format: 2 }),
+    (data) => encode({ ...decode<Header>(data), format: TABLE_FORMAT + 1 }),
   );
   deepEqual(newer.entries, []);
   match(newer.gaps[0]!.message, /newer version/);

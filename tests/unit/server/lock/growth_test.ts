@@ -84,6 +84,27 @@ Deno.test("[P-33] a deadlock through the second wait of an owner in a long queue
   deepEqual(refusals(fixture).map((effect) => "code" in effect && effect.code), ["DEADLOCK"]);
 });
 
+Deno.test("[P-104] a semaphore's requests do not visit its holders or its backlog (S7)", () => {
+  assertConstant((size) => {
+    const fixture = new LockFixture();
+    fixture.open("s");
+    let id = 0;
+    const rate = { slots: size, atLeastMs: 60_000 };
+    const setLimit = (slots: number) =>
+      fixture.table.changeLimit({ name: "x", slots, by: "ana", session: "", request: 1 }, 0);
+    while (id < size / 2) fixture.acquire("s", ++id, "EX", rate);
+    setLimit(1);
+    while (id < size) fixture.acquire("s", ++id, "EX", { ...rate, take: 2 });
+    return countVisits(fixture, () => {
+      fixture.acquire("s", ++id, "EX", { ...rate, waitMs: 0 });
+      fixture.acquire("s", ++id, "EX", rate);
+      setLimit(size / 2 + 1);
+      fixture.release("s", size / 2);
+      fixture.timers.run(60_000);
+    });
+  });
+});
+
 Deno.test("who does not visit the path locks beside a path", () => {
   assertConstant((size) => {
     const fixture = new LockFixture();

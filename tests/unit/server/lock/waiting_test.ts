@@ -114,7 +114,7 @@ Deno.test("[P-40] a truncated nameState includes the holder with the highest tok
   const { table } = runScenario(`
     a 1 CR         -> +a1
     a 2 PR         -> +a2`);
-  const { held, heldCount } = nameState(table.resources, "x", 1, 0);
+  const { held, heldCount } = nameState(table.resources, "x", { holdersMax: 1 }, 0);
   deepEqual([held.map((party) => party.request), heldCount], [[2], 2]);
 });
 

@@ -38,7 +38,7 @@ Deno.test("[P-15] when the grace period expires, the session ends and its locks 
   waiter.acquire("x");
 
   holder.dropConnection();
-  equal(fixture.timers.nextMs(), fixture.nowMs + GRACE_MS);
+  equal(holder.session.dueMs, fixture.nowMs + GRACE_MS);
   fixture.pass(GRACE_MS - 1);
   deepEqual(waiter.outcomes, []);
   fixture.pass(1);
@@ -46,6 +46,8 @@ Deno.test("[P-15] when the grace period expires, the session ends and its locks 
   deepEqual(waiter.outcomes, ["granted"]);
   equal(holder.session.state, "ended");
   equal(fixture.sessions.size, 1);
+  // The next check of the waiters finds none.
+  fixture.pass(500);
   equal(fixture.timers.nextMs(), Infinity);
 });
 
