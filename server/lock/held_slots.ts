@@ -15,13 +15,13 @@ export class HeldSlots<E> implements Iterable<E> {
   readonly #holders: (E | undefined)[] = [];
   /** One bit for each slot in use. */
   readonly #words: number[] = [];
-  /** The end of the minimum hold of each slot that has one, by slot and in ascending order. */
-  readonly #endsBySlot = new Map<number, number>();
-  readonly #ends: number[] = [];
+  /** The end of each slot's minimum hold, or -Infinity. */
+  readonly #endsBySlot: number[] = [];
+  readonly #ends = new SortedTimes();
 
   /** The number of slots whose lock has a minimum hold, which may have passed. */
   get minimumHoldCount(): number {
-    return this.#ends.length;
+    return this.#ends.size;
   }
 
   /** Takes a free slot. `minimumHoldEndMs` is -Infinity for a lock without a minimum hold. */
@@ -30,13 +30,13 @@ export class HeldSlots<E> implements Iterable<E> {
     const index = Math.floor(slot / WORD_BITS);
     // A restore takes slots in any order, and V8 would turn an array with large gaps into a hash table.
     while (this.#holders.length < slot) this.#holders.push(undefined);
+    while (this.#endsBySlot.length < slot) this.#endsBySlot.push(-Infinity);
     while (this.#words.length <= index) this.#words.push(0);
     this.#holders[slot] = holder;
     this.#words[index]! |= 1 << (slot % WORD_BITS);
     this.count++;
-    if (minimumHoldEndMs === -Infinity) return;
-    this.#endsBySlot.set(slot, minimumHoldEndMs);
-    this.#ends.splice(this.#countEndedBy(minimumHoldEndMs), 0, minimumHoldEndMs);
+    this.#endsBySlot[slot] = minimumHoldEndMs;
+    if (minimumHoldEndMs > -Infinity) this.#ends.add(minimumHoldEndMs);
   }
 
   /** Frees a slot that is in use. */
@@ -45,10 +45,8 @@ export class HeldSlots<E> implements Iterable<E> {
     this.#holders[slot] = undefined;
     this.#words[Math.floor(slot / WORD_BITS)]! &= ~(1 << (slot % WORD_BITS));
     this.count--;
-    const endMs = this.#endsBySlot.get(slot);
-    if (endMs === undefined) return;
-    this.#endsBySlot.delete(slot);
-    this.#ends.splice(this.#countEndedBy(endMs) - 1, 1);
+    const endMs = this.#endsBySlot[slot]!;
+    if (endMs > -Infinity) this.#ends.remove(endMs);
   }
 
   /** Returns the lowest `count` slots that are free. */
@@ -66,9 +64,7 @@ export class HeldSlots<E> implements Iterable<E> {
 
   /** Returns when `count` more minimum holds will have ended, or all of them. Undefined if none remains. */
   minimumHoldsEndMs(count: number, now: number): number | undefined {
-    const endedCount = this.#countEndedBy(now);
-    if (endedCount === this.#ends.length) return undefined;
-    return this.#ends[Math.min(endedCount + count, this.#ends.length) - 1];
+    return this.#ends.nthAfter(now, count);
   }
 
   /** Yields the holders in the order of their slots. */
@@ -80,12 +76,42 @@ export class HeldSlots<E> implements Iterable<E> {
       yield holder;
     }
   }
+}
 
-  #countEndedBy(ms: number): number {
-    let [low, high] = [0, this.#ends.length];
+/** A sorted list of times. Minimum holds mostly end in the order of their grants, which moves no element. */
+class SortedTimes {
+  #times: number[] = [];
+  /** The elements before this index have been removed. */
+  #start = 0;
+
+  get size(): number {
+    return this.#times.length - this.#start;
+  }
+
+  add(ms: number): void {
+    this.#times.splice(this.#indexAfter(ms), 0, ms);
+  }
+
+  remove(ms: number): void {
+    if (this.#times[this.#start] === ms) this.#start++;
+    else this.#times.splice(this.#indexAfter(ms) - 1, 1);
+    if (this.#start <= this.size) return;
+    this.#times = this.#times.slice(this.#start);
+    this.#start = 0;
+  }
+
+  /** Returns the `n`th time after `ms`, counted from 1, or else the last one after it. */
+  nthAfter(ms: number, n: number): number | undefined {
+    const { length } = this.#times;
+    const first = this.#indexAfter(ms);
+    return first === length ? undefined : this.#times[Math.min(first + n, length) - 1];
+  }
+
+  #indexAfter(ms: number): number {
+    let [low, high] = [this.#start, this.#times.length];
     while (low < high) {
       const middle = (low + high) >> 1;
-      if (this.#ends[middle]! <= ms) low = middle + 1;
+      if (this.#times[middle]! <= ms) low = middle + 1;
       else high = middle;
     }
     return low;

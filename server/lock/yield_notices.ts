@@ -18,16 +18,8 @@ import {
 } from "./request.ts";
 import { partyOf } from "./responses.ts";
 import { isSubtreeName, withoutSlot } from "./internal_names.ts";
+import { SlotHolders } from "./slot_holders.ts";
 import { firstInLine, missingSlotCount, slotsWanted } from "./slots.ts";
-
-/** The holders of one semaphore that have opted in. */
-interface SlotHolders {
-  /** In the order of their grants. */
-  readonly all: Set<LockRequest>;
-  /** Those that have been notified for the current waiters, and how many slots they have. */
-  readonly asked: Set<LockRequest>;
-  askedSlotCount: number;
-}
 
 /** Sends the yield notices of one store. */
 export class YieldNotices {
@@ -60,7 +52,7 @@ export class YieldNotices {
     for (const [holder, waiter] of locksToYield(ordinary)) this.#notify(holder, waiter);
     for (const lock of yielding) {
       const { command: { names: [name] }, entry } = lock;
-      const semaphore = this.#slotHolders.get(name!)?.asked.has(lock) && entry.resource.all.get(name!);
+      const semaphore = this.#slotHolders.get(name!)?.isAsked(lock) && entry.resource.all.get(name!);
       const first = semaphore && firstInLine(semaphore);
       if (first) this.#notify(entry, first);
     }
@@ -69,8 +61,7 @@ export class YieldNotices {
   /** Records a semaphore's new holder, if it has opted in. */
   addSlotHolder(lock: LockRequest): void {
     if (!lock.command.yieldNotice) return;
-    const create = (): SlotHolders => ({ all: new Set(), asked: new Set(), askedSlotCount: 0 });
-    getOrCreate(this.#slotHolders, lock.command.names[0]!, create).all.add(lock);
+    getOrCreate(this.#slotHolders, lock.command.names[0]!, () => new SlotHolders()).add(lock);
   }
 
   /** Reverses {@link addSlotHolder}. */
@@ -78,31 +69,19 @@ export class YieldNotices {
     if (!lock.command.yieldNotice) return;
     const name = lock.command.names[0]!;
     const holders = this.#slotHolders.get(name)!;
-    holders.all.delete(lock);
-    if (holders.asked.delete(lock)) holders.askedSlotCount -= lock.entries.length;
-    if (holders.all.size === 0) this.#slotHolders.delete(name);
+    holders.remove(lock);
+    if (holders.isEmpty) this.#slotHolders.delete(name);
   }
 
   /** Notifies further holders of a semaphore, until those that were notified can make room for its queue. */
   askForSlots(semaphore: Resource, newcomer?: QueueEntry): void {
     const holders = this.#slotHolders.size > 0 ? this.#slotHolders.get(semaphore.name) : undefined;
     if (!holders) return;
-    const { all, asked } = holders;
     const first = firstInLine(semaphore);
     const missingCount = first ? missingSlotCount(first.request, slotsWanted(semaphore)) : 0;
-    if (!first || missingCount <= 0) {
-      // A holder may ignore a notice, so the next waiter starts with the oldest holder again.
-      asked.clear();
-      holders.askedSlotCount = 0;
-      return;
-    }
-    for (const lock of asked.size < all.size ? all : []) {
-      if (holders.askedSlotCount >= missingCount) return;
-      if (asked.has(lock)) continue;
-      asked.add(lock);
-      holders.askedSlotCount += lock.entries.length;
-      this.#notify(lock.entry, newcomer ?? first);
-    }
+    // A holder may ignore a notice, so the next waiter starts with the oldest holder again.
+    if (!first || missingCount <= 0) return holders.startOver();
+    for (const lock of holders.askFor(missingCount)) this.#notify(lock.entry, newcomer ?? first);
   }
 
   #notify({ request: { session, id, command }, resource }: QueueEntry, waiter: QueueEntry): void {

@@ -18,6 +18,7 @@ export type Feature =
   | "names"
   | "tree"
   | "semaphore"
+  | "slot"
   | "value"
   | "job"
   | "leader"
@@ -45,6 +46,11 @@ export function clientFeatures(client: Client): Features {
     names: (size) => (name) => client.request(namesFor(name, size), body),
     tree: (size) => (name) => client.request(pathFor(name, size), { tree: true }, body),
     semaphore: (size) => (name) => client.request(name, { slots: size, take: size / 2 }, body),
+    async slot(slots) {
+      const name = `pool/${crypto.randomUUID()}`;
+      await Promise.all(times(slots / 2, () => client.acquire(name, { slots })));
+      return () => client.request(name, { slots }, body);
+    },
     value: (size) => () => client.request("value/1", (lock) => lock.setValue("x".repeat(size))),
     job: (size) => () => client.once(jobFor(size), { every: "1h", force: true }, body),
     leader: (size) => (name) => {

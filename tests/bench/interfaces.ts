@@ -30,7 +30,8 @@ const COLUMNS: readonly Column[] = [
   { title: "Lease, 64 tasks", feature: "lease", size: 64, isTasks: true },
   { title: "3 names", feature: "names", size: 3 },
   { title: "Tree, 3 levels", feature: "tree", size: 3 },
-  { title: "Half of 10 slots", feature: "semaphore", size: 10 },
+  { title: "5 of 10 slots at once", feature: "semaphore", size: 10 },
+  { title: "1 of 1,000 slots, half held", feature: "slot", size: 1_000 },
   { title: "Value, 100 B", feature: "value", size: 100 },
   { title: "One of 10 jobs", feature: "job", size: 10 },
   { title: "Leader, 20 B", feature: "leader", size: 20 },
@@ -88,9 +89,11 @@ async function startInterfaces(
     const args = [`PYTHONPATH=${cwd}:${build.root}/client/python`, "python3", `${source}/application.py`];
     return bed.program("env", [...args, library, style, String(server.port)], library, server);
   };
+  // Earlier commits have no semaphore of 10,000 slots.
+  const inTypeScript: readonly Feature[] = against ? ALL : [...ALL, "slot"];
   const ours: Interface[] = [
-    { name: "TypeScript", system: node("distrilock", daemon), features: ALL },
-    { name: "WebSocket", system: node("websocket", web), features: ALL },
+    { name: "TypeScript", system: node("distrilock", daemon), features: inTypeScript },
+    { name: "WebSocket", system: node("websocket", web), features: inTypeScript },
     { name: "HTTP", system: node("http", web), features: ALL.filter((feature) => feature !== "lease") },
     { name: "Python", system: python("distrilock", "threads", daemon), features: IN_PYTHON, manyTasks: 16 },
     { name: "asyncio", system: python("distrilock", "asyncio", daemon), features: IN_PYTHON },

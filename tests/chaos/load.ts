@@ -16,6 +16,7 @@ import {
   type Severity,
 } from "../support/model/checker.ts";
 import { type Deployment, type HttpOptions, type HttpResult, Random } from "../support/model/environment.ts";
+import { LimitOperator } from "../support/model/limit_operator.ts";
 import { Application, type Feature, NAMES } from "../support/model/workload.ts";
 import type { Ports } from "./cluster.ts";
 import { compareHistory, readHistory, type Sighting, TOLERANCE_MS } from "./history_check.ts";
@@ -38,6 +39,8 @@ export interface LoadOptions {
   readonly namespaces: readonly Namespace[];
   /** The grace period of each application in a namespace. */
   readonly gracesMs: readonly number[];
+  /** Whether a failover of the database can forget the change of a limit. */
+  readonly isAsynchronous?: boolean;
 }
 
 /** Returns the addresses of all daemons, starting with the daemon at index `first`. */
@@ -77,6 +80,7 @@ export class Load {
   #httpRequests = 0;
   readonly #slowCheckers: Checker[] = [];
   readonly #applications: Application[] = [];
+  readonly #operators: LimitOperator[] = [];
 
   /** Starts the applications. */
   constructor(readonly world: RealWorld, readonly options: LoadOptions) {
@@ -88,6 +92,10 @@ export class Load {
       const choices = { features, names: NAMES, modes: ["EX" as const, ...sample(MODES, pick([2, 3, 6]))] };
       const random = isFast ? new FastRandom(below(2 ** 32)) : undefined;
       if (!isFast) this.#slowCheckers.push(checker);
+      if (features.includes("slots") && features.includes("limit") && !options.isAsynchronous) {
+        const open = () => connect(urlsOf(pick(routes), below(3)), { name: `${prefix}operator`, prefix });
+        this.#operators.push(checker.limits = new LimitOperator(world, "pool", open));
+      }
       for (const [number, graceMs] of gracesMs.entries()) {
         const name = `${prefix}client${number}`;
         const urls = urlsOf(pick(routes), below(3), oneIn(4));
@@ -114,6 +122,11 @@ export class Load {
 
   /** Stops the applications, and checks that every request ends and that no lock remains. */
   async finish(): Promise<void> {
+    for (const operator of this.#operators) operator.stop();
+    await this.world.awaitNone(
+      "[I-15] No progress after the faults have stopped",
+      () => this.#operators.filter(({ isRunning }) => isRunning).map(() => "an operator"),
+    );
     const steps = [
       ["[I-15] No progress after the faults have stopped", (application: Application) => application.stop()],
       ["A client cannot list the locks", (application: Application) => application.audit()],

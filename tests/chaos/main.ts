@@ -15,6 +15,7 @@ import { type Feature, FEATURES } from "../support/model/workload.ts";
 import { BackgroundLocks } from "./background.ts";
 import { CLIENT_NAMES, ClientLoad, missingToolOf } from "./clients/client_load.ts";
 import { Cluster, type Store, STORES } from "./cluster.ts";
+import { DeadWaiters } from "./dead_waiters.ts";
 import { chooseFault, type Fault } from "./faults.ts";
 import { Load, LOOPBACK, type Namespace } from "./load.ts";
 import { RealWorld } from "./world.ts";
@@ -126,6 +127,7 @@ class Run {
   readonly #cluster;
   readonly #background;
   readonly #clients;
+  readonly #deadWaiters;
   #load: Load | undefined;
   #history = "";
   #faults = 0;
@@ -136,6 +138,7 @@ class Run {
     this.#cluster = new Cluster(this.#world, options.store, this.#directory, options.isAsynchronous);
     this.#background = new BackgroundLocks(this.#world, this.#cluster.routes, options.locks);
     this.#clients = new ClientLoad(this.#world, this.#cluster.routes, options.clients);
+    this.#deadWaiters = new DeadWaiters(this.#world, this.#cluster.routes[0]!);
   }
 
   /** Runs until the end, the first violation or a signal, and returns the exit status. */
@@ -191,7 +194,7 @@ class Run {
   }
 
   async #run(): Promise<void> {
-    const { store, durationMs, locks, seed, clients } = this.#options;
+    const { store, durationMs, locks, seed, clients, isAsynchronous } = this.#options;
     const [world, cluster] = [this.#world, this.#cluster];
     if (clients.length > 0) this.#say(`Preparing the clients: ${clients.join(", ")}`);
     await this.#clients.build();
@@ -203,12 +206,19 @@ class Run {
     if (locks > 0) this.#say(`Holding ${locks} locks in the background`);
     const namespaces = chooseNamespaces(world.random);
     const { routes } = cluster;
-    const options = { routes, severity: "severe", namespaces, gracesMs: GRACES_MS } as const;
+    const options = { routes, severity: "severe", namespaces, gracesMs: GRACES_MS, isAsynchronous } as const;
     this.#load = new Load(world, { ...options, store: store === "managed-etcd" ? "etcd" : store });
-    this.#clients.start();
+    this.#clients.start({ changesLimit: !isAsynchronous });
+    // The pause of a recovery would cover the long grace period of a dead waiter.
+    if (!isAsynchronous) this.#deadWaiters.start();
     await this.#injectFaults(world.nowMs + durationMs);
     this.#say("The faults are over. Checking that every request ends and no lock has leaked");
-    await Promise.all([this.#load.finish(), this.#background.finish(), this.#clients.finish()]);
+    await Promise.all([
+      this.#load.finish(),
+      this.#background.finish(),
+      this.#clients.finish(),
+      this.#deadWaiters.finish(),
+    ]);
     this.#say(`Compared ${await this.#load.checkHistory()} history entries with what the clients saw`);
   }
 
@@ -252,6 +262,7 @@ class Run {
       `${grants} grants`,
       `${this.#faults} faults`,
       `${Math.max(0, this.#cluster.terms - 1)} takeovers`,
+      `${this.#deadWaiters.passedCount} dead waiters passed`,
       `${lost} locks lost`,
       ...locks > 0 ? [`${this.#background.lost} background locks lost`] : [],
     ].join(" | ");

@@ -10,7 +10,7 @@ import { createHash } from "node:crypto";
 import { MODES } from "../../client/protocol/modes.ts";
 import { Checker } from "../support/model/checker.ts";
 import { FEATURES, GRACE_MS, NAMES, TTL_MS_MAX } from "../support/model/workload.ts";
-import { createApplication, type SimulatedApplication } from "./application.ts";
+import { createApplication, createOperator, type SimulatedApplication } from "./application.ts";
 import { Cluster, type StoreKind, STORES } from "./cluster.ts";
 import { ExternalProgram } from "./external_program.ts";
 import { FAULTS } from "./faults.ts";
@@ -50,6 +50,9 @@ export async function simulate(seed: number): Promise<Result> {
 
 /** Covers the successor's other requests, and the interval at which its progress is polled. */
 const TIMEOUT_SLACK_MS = 3_000;
+/** When a waiter that has stopped sending is no longer granted, and when it is passed [P-206]. */
+const SILENT_MS_MAX = 6_000;
+const PASSED_MS_MAX = 11_500;
 
 class Simulation {
   readonly forgottenReleases;
@@ -70,7 +73,9 @@ class Simulation {
     const rarity = pick([2, 5, 10]);
     this.#workload = {
       features: FEATURES.filter((name) =>
-        ["convert", "value", "ttl", "http", "lease", "job"].includes(name) ? !oneIn(3) : oneIn(rarity)
+        ["convert", "value", "ttl", "http", "lease", "job", "slots", "limit"].includes(name)
+          ? !oneIn(3)
+          : oneIn(rarity)
       ),
       names: sample(NAMES, 3),
       modes: ["EX" as const, ...sample(MODES, pick([2, 3, 6]))],
@@ -100,6 +105,8 @@ class Simulation {
     const program = hasLockFiles && this.#random.oneIn(2)
       ? new ExternalProgram(this.#cluster, this.#checker)
       : undefined;
+    const isLimited = this.#workload.features.includes("slots") && this.#workload.features.includes("limit");
+    const operator = this.#checker.limits = isLimited ? createOperator(this.#cluster) : undefined;
     for (let leftMs = WORK_MS, roundMs; leftMs > 0; leftMs -= roundMs) {
       roundMs = this.#random.pick([700, 700, 1_500, 4_000]);
       while (this.#alive.length < APPLICATIONS) this.#addApplication();
@@ -113,6 +120,8 @@ class Simulation {
       await this.#awaitResponses();
     }
     program?.stop();
+    operator?.stop();
+    await this.#awaitNone("[I-15] No progress", () => operator?.isRunning ? ["the operator"] : []);
     if (original) await this.#finishOriginal(original);
     // The sessions are still open, so a lock that its client does not know about would block the probes.
     await world.sleep(10_000);
@@ -123,6 +132,7 @@ class Simulation {
       await this.#awaitTasks("[I-4] A name is not free although no client holds it", [prober]);
     }
     if (this.#random.oneIn(3)) await this.#checkTimeout();
+    else if (this.#random.oneIn(2)) await this.#checkDeadWaiter();
     for (const application of this.#alive) application.close();
     await this.#awaitTasks("A client cannot close", this.#alive);
     await this.#checkLeaks();
@@ -139,16 +149,7 @@ class Simulation {
   /** Freezes a holder. The checker finds a grant that comes too early, and this one that is late. */
   async #checkTimeout(): Promise<void> {
     const { world } = this;
-    const create = (name: string) => {
-      const servers = [this.#random.pick(this.#cluster.servers)];
-      return createApplication(this.#cluster, this.#checker, {
-        name,
-        servers,
-        graceMs: GRACE_MS,
-        ...this.#workload,
-      });
-    };
-    const [holder, successor] = [create("frozen"), create("successor")];
+    const [holder, successor] = [this.#createExtra("frozen"), this.#createExtra("successor")];
     holder.hold("a");
     await this.#awaitTasks("[I-15] A free name is not granted", [holder]);
     await world.sleep(this.#random.below(GRACE_MS));
@@ -158,6 +159,32 @@ class Simulation {
     await this.#awaitTasks("[I-14] A frozen holder is not replaced", [successor]);
     world.check(world.nowMs < deadlineMs, "[I-14] [P-17] A frozen holder has outlasted its grace period");
     holder.process.kill();
+  }
+
+  /** Kills or freezes a waiter whose grace period outlasts the run. */
+  async #checkDeadWaiter(): Promise<void> {
+    const { world } = this;
+    const [holder, successor] = [this.#createExtra("holder"), this.#createExtra("successor")];
+    const victim = this.#createExtra("victim", 3_600_000);
+    holder.hold("a");
+    await this.#awaitTasks("[I-15] A free name is not granted", [holder]);
+    victim.hold("a");
+    await world.sleep(2_000);
+    successor.probe();
+    if (this.#random.oneIn(2)) victim.process.kill();
+    else victim.process.pause(world.nowMs + 3_600_000);
+    const deadlineMs = world.nowMs + PASSED_MS_MAX + TIMEOUT_SLACK_MS;
+    await world.sleep(SILENT_MS_MAX);
+    holder.releaseAll();
+    await this.#awaitTasks("[I-14] A dead waiter has been granted", [successor]);
+    world.check(world.nowMs < deadlineMs, "[I-14] [P-206] A dead waiter has held up the queue for too long");
+    for (const { process } of [holder, victim]) if (process.isAlive) process.kill();
+  }
+
+  /** Creates an application that takes no part in the rounds. */
+  #createExtra(name: string, graceMs = GRACE_MS): SimulatedApplication {
+    const servers = [this.#random.pick(this.#cluster.servers)];
+    return createApplication(this.#cluster, this.#checker, { name, servers, graceMs, ...this.#workload });
   }
 
   async #finishOriginal(original: OriginalClients): Promise<void> {

@@ -39,7 +39,7 @@ export class CliContender extends Contender {
   }
 
   start(): void {
-    this.repeat(500, (id) => this.#lock(this.plan(id, "short")));
+    this.repeat(500, (id) => this.#lock(this.perhapsForSlot(this.plan(id, "short"))));
     this.repeat(500, (id) => {
       const plan = this.plan(id, "long");
       return this.random.oneIn(4) ? this.#lead({ ...plan, mode: "exclusive" }) : this.#lock(plan);
@@ -56,8 +56,9 @@ export class CliContender extends Contender {
   }
 
   async #lock(plan: Plan): Promise<void> {
-    const { id, name, mode, ttlMs, waitMs } = plan;
+    const { id, name, mode, slots, ttlMs, waitMs } = plan;
     const args = ["lock", name, `--mode=${mode}`, `--reason=${id}`];
+    if (slots !== undefined) args.push(`--slots=${slots}`);
     if (ttlMs !== undefined) args.push(`--ttl=${ttlMs}ms`);
     if (waitMs !== undefined) args.push(`--wait=${waitMs}ms`);
     await this.#hold(plan, args, EXPECTED_CODES, (command) => command.feed(""));

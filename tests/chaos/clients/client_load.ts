@@ -4,13 +4,15 @@
  *
  * @module
  */
+import { connect } from "../../../client/mod.ts";
 import { CLIENTS } from "../../clients/clients.ts";
+import { LimitOperator } from "../../support/model/limit_operator.ts";
 import { hasTool } from "../../support/tools.ts";
 import type { Ports } from "../cluster.ts";
 import { awaitNoLocks, urlsOf } from "../load.ts";
 import type { RealWorld } from "../world.ts";
 import { CliContender } from "./cli_contender.ts";
-import { type Arena, type Contender, PREFIX } from "./contender.ts";
+import { type Arena, type Contender, POOL, PREFIX } from "./contender.ts";
 import { DriverContender } from "./driver_contender.ts";
 import { Ledger } from "./ledger.ts";
 import { RivalContender } from "./rival_contender.ts";
@@ -33,6 +35,7 @@ export class ClientLoad implements AsyncDisposable {
   /** By library, the command line of its driver. */
   readonly #commands = new Map<string, readonly string[]>();
   readonly #contenders: Contender[] = [];
+  #operator: LimitOperator | undefined;
 
   /** `names` are some of {@link CLIENT_NAMES}. Without any, the load does nothing. */
   constructor(world: RealWorld, routes: readonly (readonly Ports[])[], names: readonly string[]) {
@@ -47,7 +50,7 @@ export class ClientLoad implements AsyncDisposable {
     }
   }
 
-  start(): void {
+  start({ changesLimit }: { readonly changesLimit: boolean }): void {
     if (this.#names.length === 0) return;
     const arena = this.#arena;
     const { below } = arena.world.random;
@@ -61,6 +64,10 @@ export class ClientLoad implements AsyncDisposable {
       );
     }
     this.#contenders.push(new RivalContender("rival", arena, urlsAt(this.#names.length)));
+    if (changesLimit) {
+      const open = () => connect(urlsAt(0), { name: "operator" });
+      arena.ledger.limits = this.#operator = new LimitOperator(arena.world, POOL, open);
+    }
     for (const contender of this.#contenders) contender.start();
   }
 
@@ -75,9 +82,13 @@ export class ClientLoad implements AsyncDisposable {
     const contenders = this.#contenders;
     if (contenders.length === 0) return;
     for (const contender of contenders) contender.stop();
+    this.#operator?.stop();
     await world.awaitNone(
       "[I-15] No progress after the faults have stopped",
-      () => contenders.flatMap(({ pending }) => [...pending]),
+      () => [
+        ...contenders.flatMap(({ pending }) => [...pending]),
+        ...this.#operator?.isRunning ? ["operator"] : [],
+      ],
     );
     // Closing a client would also release the locks that it has leaked.
     await awaitNoLocks(world, this.#routes[0]!, PREFIX, "[I-4] Left after all requests have ended");

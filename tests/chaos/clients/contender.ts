@@ -4,10 +4,12 @@
  * @module
  */
 import type { Random } from "../../support/model/environment.ts";
+import { POOL_SLOTS_MAX } from "../../support/model/limit_operator.ts";
 import type { RealWorld } from "../world.ts";
 import type { Hold, Ledger, Request } from "./ledger.ts";
 
 export const PREFIX = "clients/";
+export const POOL = `${PREFIX}pool`;
 /** Short holds keep requests in flight during every fault. Long holds are there to be lost. */
 export type Pace = "short" | "long";
 const NAMES = { short: ["a", "b"], long: ["c", "d", "e", "f", "g", "h", "i", "j"] };
@@ -94,6 +96,12 @@ export abstract class Contender implements AsyncDisposable {
       ttlMs: pick([undefined, SHORT_TTL_MS, SHORT_TTL_MS, 2 * SHORT_TTL_MS]),
       waitMs: pick([0, ms(3_000), 3_000, undefined]),
     };
+  }
+
+  /** Turns some plans into requests for a semaphore, whose size the clients disagree about. */
+  protected perhapsForSlot(plan: Plan): Plan {
+    if (!this.random.oneIn(3)) return plan;
+    return { ...plan, name: POOL, mode: "exclusive", slots: this.random.pick([2, 3, POOL_SLOTS_MAX]) };
   }
 
   /** Holds a lock for a while. Returns whether the holder has confirmed it whenever asked. */

@@ -52,13 +52,13 @@ export class DriverContender extends Contender {
     const plan = this.plan(id, pace);
     if (this.random.oneIn(6)) return this.#useLease({ ...plan, mode: "exclusive" });
     if (this.random.oneIn(10)) return this.#lead({ ...plan, mode: "exclusive" });
-    return this.#useLock(plan);
+    return this.#useLock(this.perhapsForSlot(plan));
   }
 
   async #useLock(plan: Plan): Promise<void> {
-    const { id, name, mode, ttlMs, waitMs, pace } = plan;
+    const { id, name, mode, slots, ttlMs, waitMs, pace } = plan;
     const recordGrant = this.arena.ledger.expectGrant(plan);
-    const call = this.#send(id, "acquire", { names: [name], mode, ttlMs, waitMs, reason: id });
+    const call = this.#send(id, "acquire", { names: [name], mode, slots, ttlMs, waitMs, reason: id });
     const { error, token } = await this.#responseOrCancel(id, call);
     if (error) return;
     this.grants++;

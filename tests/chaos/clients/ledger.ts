@@ -12,9 +12,13 @@
  * question must precede that lock, and so have a lower token. Two overlapping holders cannot both pass this
  * check. A delay can hide a violation, but cannot cause one.
  *
+ * Likewise, the holder of a slot that confirms its lock was among the holders at every known grant of that
+ * semaphore with a higher token.
+ *
  * @module
  */
 import type { World } from "../../support/model/environment.ts";
+import type { LimitOperator } from "../../support/model/limit_operator.ts";
 
 export type Mode = "exclusive" | "shared";
 
@@ -23,13 +27,24 @@ export interface Request {
   readonly id: string;
   readonly name: string;
   readonly mode: Mode;
+  /** Set for the one semaphore. */
+  readonly slots?: number | undefined;
 }
 
 export interface Hold extends Request {
   readonly token: number;
 }
 
+/** A grant of the semaphore, with its size or limit, and the holds that were in force at that time. */
+interface SlotGrant {
+  readonly hold: Hold;
+  readonly size: number;
+  readonly holders: Set<Hold>;
+}
+
 export class Ledger {
+  limits: Pick<LimitOperator, "highestAt"> | undefined;
+  readonly #slotGrants: SlotGrant[] = [];
   readonly #world: Pick<World, "log" | "check">;
   /** By name and mode, the grant with the highest token. */
   readonly #highest = new Map<string, Map<Mode, Hold>>();
@@ -48,6 +63,12 @@ export class Ledger {
       const { id, name, mode } = hold;
       this.#world.log(`${id} holds ${name} (${mode}) with token ${token}`);
       this.#world.check(Number.isSafeInteger(token) && token > 0, `[I-2] ${id} got the token ${token}`);
+      if (hold.slots !== undefined) {
+        const size = Math.min(hold.slots, this.limits?.highestAt(token) ?? Infinity);
+        this.#slotGrants.push({ hold, size, holders: new Set() });
+        this.#addHolder(this.#slotGrants.at(-1)!, hold);
+        return hold;
+      }
       const duplicates = this.#conflictingGrants(request).filter((other) => other.token === token);
       for (const other of [...earlier, ...duplicates]) {
         this.#world.check(
@@ -65,6 +86,9 @@ export class Ledger {
   async confirm(hold: Hold, isHeld: () => boolean | Promise<boolean>): Promise<boolean> {
     const { id, name, token } = hold;
     const earlier = this.#conflictingGrants(hold).filter((other) => other !== hold);
+    const later = hold.slots === undefined
+      ? []
+      : this.#slotGrants.filter((grant) => grant.hold.token > token);
     if (!await isHeld()) {
       this.#world.log(`${id} does not confirm its lock`);
       return false;
@@ -75,7 +99,16 @@ export class Ledger {
         `[I-1] [I-12] ${id} still holds ${name} with token ${token} after ${other.id} got ${other.token}`,
       );
     }
+    for (const grant of later) this.#addHolder(grant, hold);
     return true;
+  }
+
+  #addHolder({ hold, size, holders }: SlotGrant, holder: Hold): void {
+    const ids = [...holders.add(holder)].map(({ id }) => id);
+    this.#world.check(
+      ids.length <= size,
+      `[I-27] ${hold.id} was granted with room for ${size}, to make ${ids}`,
+    );
   }
 
   /** Records that `once` has run a job and reported its success. */

@@ -52,3 +52,22 @@ Deno.test("the ledger tolerates a grant or a confirmation that arrives after the
   });
   deepEqual(violations, []);
 });
+
+Deno.test("[I-27] the ledger counts the holders that confirm their slots after a later grant", async () => {
+  const violations: string[] = [];
+  const ledger = new Ledger({ log() {}, check: (condition, text) => condition || violations.push(text) });
+  ledger.limits = { highestAt: (token) => token < 4 ? Infinity : 0 };
+  const grant = (token: number, slots: number) =>
+    ledger.expectGrant({ id: `r${token}`, name: "pool", mode: "exclusive", slots })(token);
+  const [first, second] = [grant(1, 3), grant(2, 3)];
+  grant(3, 2);
+  await ledger.confirm(first, () => true);
+  await ledger.confirm(second, () => false);
+  deepEqual(violations, []);
+  await ledger.confirm(second, () => true);
+  grant(4, 3);
+  deepEqual(violations, [
+    "[I-27] r3 was granted with room for 2, to make r3,r1,r2",
+    "[I-27] r4 was granted with room for 0, to make r4",
+  ]);
+});

@@ -9,6 +9,7 @@ import type { AcquireOptions, Lock } from "../../../client/typescript/lock.ts";
 import type { Mode } from "../../../client/protocol/modes.ts";
 import { COMPATIBLE_MODES } from "./compatible_modes.ts";
 import type { Deployment, Process, World } from "./environment.ts";
+import type { LimitOperator } from "./limit_operator.ts";
 
 /**
  * Mild faults are brief and come one at a time, so sessions with a grace period must keep their locks. Severe
@@ -85,7 +86,13 @@ export class Checker {
   clockSteppedAtMs = -Infinity;
   /** When the last fault so far ends. */
   faultsUntilMs = 0;
+  /** Set while the limit of the workload's semaphore changes, unless the store may forget a change. */
+  limits: Pick<LimitOperator, "highestAt"> | undefined;
   readonly #world: World;
+  /** For each hold of a semaphore, how many slots can have been in use after its grant. */
+  readonly #sizes = new WeakMap<Hold, number>();
+  /** The grants of the semaphore, oldest first. */
+  readonly #slotGrants: Grant[] = [];
   /** By name, oldest first. */
   readonly #grants = new Map<string, Grant[]>();
   /** By name and mode, the grant with the highest token. */
@@ -127,9 +134,26 @@ export class Checker {
     const count = options.take ?? options.any ?? names.length;
     this.#world.check(tokensOf(lock).size === count, `[I-8] ${id} got only ${lock.names}`);
     this.changed(hold, true);
+    if (options.slots !== undefined) this.#checkSizes(hold, options.slots);
     if (this.#isProtected(hold)) this.#checkOrder(hold);
     if (this.#isProtected(hold)) this.#checkMinimumHolds(hold);
     return hold;
+  }
+
+  /** A lock that is still held was also held at every grant with a higher token. */
+  #checkSizes(granted: Hold, slots: number): void {
+    const { lock: { token }, options: { take } } = granted;
+    const isUnlimited = take === slots || this.mayHaveLostLocks;
+    this.#sizes.set(granted, Math.min(slots, isUnlimited ? slots : this.limits?.highestAt(token) ?? slots));
+    this.#slotGrants.push({ hold: granted, token, atMs: this.#world.nowMs });
+    const holds = [...this.holds].filter((hold) => this.#sizes.has(hold) && this.#isProtected(hold));
+    for (const hold of new Set([granted, ...holds])) {
+      const earlier = holds.filter(({ lock }) => lock.token < hold.lock.token);
+      const count = [hold, ...earlier].reduce((sum, { lock }) => sum + lock.slots.size, 0);
+      const size = this.#sizes.get(hold)!;
+      const others = earlier.map(({ id }) => id);
+      this.#world.check(count <= size, `[I-27] ${hold.id} made ${count} of ${size} slots, beside ${others}`);
+    }
   }
 
   /** If so, a job may be refused, but must still not repeat. */
@@ -291,7 +315,16 @@ export class Checker {
     const survivesFaults = !this.#mayExpire(hold);
     const keepsPosition = !this.revoked.has(hold.queuedIn ?? "") && this.#mustSurvive(hold) &&
       (this.severity === "none" || survivesFaults);
-    for (const { hold: other } of this.#grantsSince(lock.name, queuedAtMs)) {
+    // Others pass a request that may have been above the limit.
+    const takesAll = options.slots !== undefined && options.take === options.slots;
+    const mayBeAboveLimit = (other: Hold) =>
+      options.slots !== undefined && !takesAll && this.limits !== undefined &&
+      (other.options.take === other.options.slots || (options.take ?? 1) > (other.options.take ?? 1));
+    const grants = options.slots === undefined
+      ? this.#grantsSince(lock.name, queuedAtMs)
+      : this.#slotGrants.filter(({ atMs, token }) => atMs >= queuedAtMs && token < lock.token);
+    for (const { hold: other } of grants) {
+      if (mayBeAboveLimit(other)) continue;
       if (other === hold || !conflict(other.options.mode, options.mode)) continue;
       if ((other.options.priority ?? 0) > (options.priority ?? 0)) continue;
       const isOvertaken = keepsPosition && !options.any && other.sentAtMs > queuedAtMs;
@@ -301,7 +334,10 @@ export class Checker {
 
   #checkMinimumHolds({ id, lock, options }: Hold): void {
     const { world, store, journal } = this.cluster;
-    for (const { hold: other } of this.#grantsSince(lock.name, world.nowMs - this.#atLeastMsMax)) {
+    const names = options.slots === undefined ? [lock.name] : [...tokensOf(lock).keys()];
+    for (const { hold: other } of names.flatMap((name) =>
+      this.#grantsSince(name, world.nowMs - this.#atLeastMsMax)
+    )) {
       if (other.id === id || !conflict(other.options.mode, options.mode)) continue;
       const isEarly = world.nowMs < other.sentAtMs + 0.99 * Number(other.options.atLeast ?? 0);
       // On NFS and in a database every lock is journaled, with no exception for power loss.

@@ -12,6 +12,7 @@ import { type Checker, conflict, type Hold, type Request } from "./checker.ts";
 import type { Process, Random, World } from "./environment.ts";
 import { HttpClient } from "./http_workload.ts";
 import { useLease } from "./lease_workload.ts";
+import { POOL_SLOTS_MAX } from "./limit_operator.ts";
 
 export const GRACE_MS = 15_000;
 /** The longest TTL that a renewal requests. */
@@ -19,12 +20,11 @@ export const TTL_MS_MAX = 300_000;
 export const FEATURES = [
   ...["names", "any", "tree", "slots", "job", "ttl", "maxHold", "atLeast", "abort", "yield"],
   ...["convert", "value", "nest", "inspect", "revoke", "http"],
-  ...["lease", "priority", "supersede"],
+  ...["lease", "priority", "supersede", "limit"],
 ] as const;
 export type Feature = typeof FEATURES[number];
 
 export const NAMES = ["a", "b", "c"];
-const SLOTS = 3;
 /** Well below the default of `--jobs-max`. */
 const DAILY_JOBS = 500;
 /** How long a caller waits for a job while clocks are wrong. */
@@ -91,7 +91,7 @@ export class Application<P extends Process = Process> {
         b: {},
         c: {},
         t: { tree: true },
-        pool: { slots: SLOTS, take: SLOTS },
+        pool: { slots: POOL_SLOTS_MAX, take: POOL_SLOTS_MAX },
       };
       for (const [name, more] of Object.entries(options)) {
         const { lock } = await this.#acquire(task, [name], { mode: "EX", ...more });
@@ -101,9 +101,17 @@ export class Application<P extends Process = Process> {
     });
   }
 
-  /** Starts a task that takes a lock and never releases it. */
+  /** Starts a task that takes a lock. It stays held until {@link releaseAll}. */
   hold(name: string): void {
     this.#spawn(async (task) => void await this.#acquire(task, [name], { mode: "EX" }));
+  }
+
+  /** Starts a task that releases the locks of {@link hold}. */
+  releaseAll(): void {
+    this.#spawn(async (task) => {
+      const own = [...this.checker.holds].filter(({ process }) => process === this.process);
+      for (const { lock } of own) await this.#release(task, lock as Lock);
+    });
   }
 
   /** Starts a task that checks that the idle client's session has no lock or waiter left. */
@@ -191,7 +199,10 @@ export class Application<P extends Process = Process> {
     if (this.#uses("tree", 4)) {
       return [[pick(["t", "t/x", "t/x/y", "t/z"])], { mode: pick(["EX", "PR"]), tree: true }];
     }
-    if (this.#uses("slots", 4)) return [["pool"], { mode: "EX", slots: SLOTS, take: pick([1, 2]) }];
+    if (this.#uses("slots", 3)) {
+      const slots = pick([1, 2, 3, POOL_SLOTS_MAX, POOL_SLOTS_MAX]);
+      return [["pool"], { mode: "EX", slots, take: pick([undefined, undefined, 1, Math.min(2, slots)]) }];
+    }
     // Weak modes allow many holders, whose conversions then compete.
     return [[pick(this.options.names)], { mode: this.#uses("convert", 2) ? pick(["NL", "NL", "CR"]) : mode }];
   }
