@@ -29,7 +29,10 @@ type Client struct {
 	dns    *resolver
 	ctx    context.Context // done once Close was called
 	cancel context.CancelFunc
-	wg     sync.WaitGroup // the goroutines of all sessions
+
+	running     sync.WaitGroup // the sessions that have goroutines, which can outlast Close
+	awaited     sync.WaitGroup // the sessions that Close has to wait for
+	stopLookups context.CancelFunc
 
 	lastServer atomic.Pointer[server] // the last server that accepted a hello, if any
 	stores     knownStores
@@ -49,13 +52,15 @@ func New(config Config) (*Client, error) {
 		return nil, err
 	}
 	ctx, cancel := context.WithCancel(context.Background())
+	lookups, stopLookups := context.WithCancel(context.Background())
 	return &Client{
-		cfg:      cfg,
-		dns:      newResolver(ctx),
-		ctx:      ctx,
-		cancel:   cancel,
-		stores:   knownStores{sightings: make(map[server]sighting)},
-		sessions: make(map[time.Duration]*session),
+		stopLookups: stopLookups,
+		cfg:         cfg,
+		dns:         newResolver(lookups),
+		ctx:         ctx,
+		cancel:      cancel,
+		stores:      knownStores{sightings: make(map[server]sighting)},
+		sessions:    make(map[time.Duration]*session),
 	}, nil
 }
 
@@ -68,9 +73,9 @@ func (c *Client) Ping(ctx context.Context) error {
 // Close reports all locks as lost to their holders, frees them, and stops the client's goroutines. Pending
 // and later calls return [ErrClosed]. Leases are not affected.
 //
-// The lock of a running [Client.Do], [Client.Once] or [Client.Lead] is freed when its function has returned.
-// If that takes more than 10 s, Close logs a warning and leaves the lock to expire, as if this process had
-// crashed. To close the client from inside such a function, use another goroutine.
+// The lock of a running [Client.Do], [Client.Once] or [Client.Lead] stays held until its function has returned.
+// If that takes more than 10 s, Close logs a warning and returns, and the client keeps the lock in the
+// background. To close the client from inside such a function, use another goroutine.
 //
 // Close then waits up to 2 s for the server, after which the locks end with the grace period. It always
 // returns nil, and may be called more than once.
@@ -78,7 +83,11 @@ func (c *Client) Close() error {
 	c.mu.Lock()
 	c.cancel()
 	c.mu.Unlock()
-	c.wg.Wait()
+	go func() { // A session that still keeps a lock may have to find another server.
+		c.running.Wait()
+		c.stopLookups()
+	}()
+	c.awaited.Wait()
 	return nil
 }
 

@@ -18,7 +18,7 @@ func (s *session) startWork(l *Lock) error {
 	return l.err
 }
 
-// stopWork records that the holder has finished with l. If Close is waiting for that, it frees the lock.
+// stopWork records that the holder has finished with l.
 func (s *session) stopWork(l *Lock) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -28,6 +28,9 @@ func (s *session) stopWork(l *Lock) {
 	delete(s.working, l.id)
 	if s.state == ended {
 		s.postLocked(request{Op: "cancel", Request: l.id})
+	}
+	if s.closing && len(s.working) == 0 {
+		close(s.workStopped)
 		notify(s.rearm)
 	}
 }
@@ -38,41 +41,62 @@ func (s *session) runningWork() []*Lock {
 	return slices.Collect(maps.Values(s.working))
 }
 
-// close ends the session because the client is closing. Waits and idle locks end at once, and the other locks
-// when their functions return.
-func (s *session) close() {
-	s.mu.Lock()
-	ids := slices.Collect(maps.Keys(s.locks))
-	for id, c := range s.calls {
-		if c.Op == "acquire" || c.Op == "lease" {
-			ids = append(ids, id)
-		}
+// awaitClose returns when Close need not wait for the session any longer. The session continues in the
+// background if a function is still running, or if its release has to wait for a server.
+func (s *session) awaitClose(finished <-chan struct{}) {
+	select {
+	case <-finished:
+		return
+	case <-s.client.ctx.Done():
 	}
-	// Notify the holders first, because a cancel lets other clients acquire their locks.
-	s.endLocked(ErrClosed, expired)
-	for _, id := range ids {
-		if len(s.working) > 0 && s.working[id] == nil {
-			s.postLocked(request{Op: "cancel", Request: id})
-		}
+	if !s.startClosing() {
+		<-finished
+		return
 	}
-	s.mu.Unlock()
-	s.awaitWork()
-	s.disconnect()
+	select {
+	case <-s.workStopped:
+	case <-time.After(stopWorkTimeout):
+		for _, l := range s.runningWork() {
+			s.client.cfg.warn("the client was closed while a lock was in use, so the lock stays held until its "+
+				"function returns; make the function return when its context is canceled", "name", l.Name())
+		}
+		return
+	}
+	select {
+	case <-finished:
+	case <-time.After(responseTimeout):
+	}
 }
 
-func (s *session) awaitWork() {
-	timeout := time.After(stopWorkTimeout)
-	for len(s.runningWork()) > 0 {
-		select {
-		case <-s.rearm:
-		case <-timeout:
-			for _, l := range s.runningWork() {
-				s.client.cfg.warn("the client was closed while a lock was in use, so the lock is left to expire; "+
-					"make the function return when its context is canceled", "name", l.Name())
-			}
-			return
+// startClosing ends the waits and idle locks, and tells the running functions to stop. It reports whether there
+// are any, in which case the session keeps their locks and tick ends it after their release.
+func (s *session) startClosing() (hasWork bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if len(s.working) == 0 {
+		s.endLocked(ErrClosed, expired)
+		return false
+	}
+	s.closing = true
+	// Notify all holders first, because a release lets other clients acquire their locks.
+	for _, l := range s.locks {
+		l.keepLocked()
+	}
+	for _, l := range s.locks {
+		if s.working[l.id] == nil {
+			l.startReleaseLocked()
 		}
 	}
+	for id, c := range s.calls {
+		if c.done == nil { // Heartbeats, renewals and releases continue.
+			continue
+		}
+		s.finishLocked(c, nil, ErrClosed)
+		if c.Op == "acquire" || c.Op == "lease" {
+			s.cancelLocked(id)
+		}
+	}
+	return true
 }
 
 // closeEnded disconnects a session that has ended locally, after giving its holders time to stop. The server

@@ -145,6 +145,7 @@ type Lock struct {
 
 	// Guarded by session.mu.
 	err      error         // nil while held, then ErrReleased or the loss
+	isKept   bool          // whether err only reports Close, so that renewals continue until the release
 	released chan struct{} // nil until the release is sent, and closed when it is complete
 	deadline time.Time     // the local end of ttl or maxHold, or zero
 	renewAt  time.Time     // zero while a renewal is in flight
@@ -208,6 +209,7 @@ func (l *Lock) release(ctx context.Context) error {
 	l.session.stopWork(l)
 	released, err := l.startRelease()
 	if err != ErrReleased {
+		l.awaitKeptRelease(ctx, released)
 		return err
 	}
 	select {
@@ -219,6 +221,22 @@ func (l *Lock) release(ctx context.Context) error {
 		return err
 	}
 	return nil
+}
+
+// awaitKeptRelease waits briefly for the release of a lock that has outlasted the call of Close, because the
+// program is likely to exit next.
+func (l *Lock) awaitKeptRelease(ctx context.Context, released <-chan struct{}) {
+	l.session.mu.Lock()
+	isKept := l.isKept
+	l.session.mu.Unlock()
+	if !isKept {
+		return
+	}
+	select {
+	case <-released:
+	case <-ctx.Done():
+	case <-time.After(responseTimeout):
+	}
 }
 
 // run calls fn and releases the lock. It adds a loss to the error of fn.
@@ -326,12 +344,19 @@ func (l *Lock) extendLocked(sent time.Time, left time.Duration) {
 	l.scheduleLocked()
 }
 
+func (l *Lock) isRenewedLocked() bool {
+	return l.err == nil || (l.isKept && l.released == nil && l.session.state != ended)
+}
+
 // scheduleLocked sets the timer of a held lock for its next renewal or its deadline.
 func (l *Lock) scheduleLocked() {
-	if l.err != nil {
+	if !l.isRenewedLocked() {
 		return
 	}
-	next := min(remaining(l.deadline), maxSleep)
+	next := maxSleep
+	if l.err == nil {
+		next = min(next, remaining(l.deadline))
+	}
 	if !l.renewAt.IsZero() {
 		next = min(next, remaining(l.renewAt))
 	}
@@ -349,7 +374,7 @@ func (l *Lock) tick() {
 	l.session.mu.Lock()
 	defer l.session.mu.Unlock()
 	l.checkDeadlineLocked()
-	if l.err == nil && !l.renewAt.IsZero() && remaining(l.renewAt) <= 0 {
+	if l.isRenewedLocked() && !l.renewAt.IsZero() && remaining(l.renewAt) <= 0 {
 		l.renewLocked()
 	}
 	l.scheduleLocked()
@@ -400,19 +425,36 @@ func (l *Lock) loseLocked(kind lossKind, why string) {
 	if !matters {
 		return
 	}
-	l.err = newError(codeNotHeld, "lock %q was lost: %s", l.Name(), why)
-	l.cancel(l.err)
+	l.reportLossLocked(why)
 	l.stopTimerLocked()
 	if l.session.state != ended {
 		l.timer = time.AfterFunc(stopDelay, func() { l.startRelease() })
 	}
 }
 
+// keepLocked tells the holder to stop because the client is closing, and keeps the lock until its release.
+func (l *Lock) keepLocked() {
+	l.checkDeadlineLocked()
+	if l.err == nil {
+		l.isKept = true
+		l.reportLossLocked(messageOf(ErrClosed))
+	}
+}
+
+func (l *Lock) reportLossLocked(why string) {
+	l.err = newError(codeNotHeld, "lock %q was lost: %s", l.Name(), why)
+	l.cancel(l.err)
+}
+
 // startRelease sends the release, unless it has been sent. It returns ErrReleased, or the earlier loss.
 func (l *Lock) startRelease() (released <-chan struct{}, err error) {
+	l.session.mu.Lock()
+	defer l.session.mu.Unlock()
+	return l.startReleaseLocked()
+}
+
+func (l *Lock) startReleaseLocked() (released <-chan struct{}, err error) {
 	s := l.session
-	s.mu.Lock()
-	defer s.mu.Unlock()
 	l.checkDeadlineLocked()
 	if l.err == nil {
 		l.err = ErrReleased
@@ -421,10 +463,13 @@ func (l *Lock) startRelease() (released <-chan struct{}, err error) {
 	if l.released == nil {
 		l.released = make(chan struct{})
 		l.stopTimerLocked()
-		hasExpired := l.err != ErrReleased && s.state != ended
+		hasExpired := l.err != ErrReleased && !l.isKept
 		s.deliverLocked(request{Op: "release", Lock: l.id, Expired: hasExpired}, func() {
 			delete(s.locks, l.id)
 			close(l.released)
+			if s.closing {
+				notify(s.rearm)
+			}
 		})
 	}
 	return l.released, l.err

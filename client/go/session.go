@@ -26,9 +26,9 @@ const (
 	ended                        // all locks are lost, and all requests fail
 )
 
-// A session owns locks and pending requests across connections. It has three goroutines: run connects and
-// reads, writeLoop writes, and keepAlive watches the clock. Nothing blocks while it holds mu, so a stuck
-// network cannot delay the report of a loss. Methods whose names end in Locked require mu.
+// A session owns locks and pending requests across connections. It has four goroutines: run connects and
+// reads, writeLoop writes, keepAlive watches the clock, and awaitClose the client. Nothing blocks while it holds
+// mu, so a stuck network cannot delay the report of a loss. Methods whose names end in Locked require mu.
 type session struct {
 	client *Client
 	grace  time.Duration   // as requested
@@ -38,9 +38,12 @@ type session struct {
 	flush  chan struct{} // wakes writeLoop
 	rearm  chan struct{} // wakes keepAlive
 
+	workStopped chan struct{} // closed when the last function of a closing session has returned
+
 	mu       sync.Mutex
 	state    sessionState
 	draining bool
+	closing  bool  // the client is closed, and the session only keeps the locks of running functions
 	conn     *conn // nil while disconnected; outlives the session for the bye
 	dialErr  error // why there is no connection
 	output   []byte
@@ -90,6 +93,7 @@ func startSession(c *Client, grace time.Duration) *session {
 		opened:      make(chan struct{}),
 		flush:       make(chan struct{}, 1),
 		rearm:       make(chan struct{}, 1),
+		workStopped: make(chan struct{}),
 		dialErr:     errNoResponse,
 		calls:       make(map[int64]*call),
 		locks:       make(map[int64]*Lock),
@@ -98,13 +102,23 @@ func startSession(c *Client, grace time.Duration) *session {
 		deadline:    time.Now().Add(c.cfg.connectTimeout),
 	}
 	s.ctx, s.cancel = context.WithCancelCause(context.Background())
-	for _, loop := range []func(){s.run, s.keepAlive} {
-		c.wg.Add(1)
-		go func() {
-			defer c.wg.Done()
-			loop()
-		}()
-	}
+	disconnected, finished := make(chan struct{}), make(chan struct{})
+	c.running.Add(1)
+	c.awaited.Add(1)
+	go func() {
+		defer close(disconnected)
+		s.run()
+	}()
+	go func() {
+		defer close(finished)
+		defer c.running.Done()
+		s.keepAlive()
+		<-disconnected
+	}()
+	go func() {
+		defer c.awaited.Done()
+		s.awaitClose(finished)
+	}()
 	return s
 }
 
@@ -194,7 +208,11 @@ func (s *session) awaitOpen(ctx context.Context, failFast bool) error {
 func (s *session) roundTrip(ctx context.Context, c *call) (*message, error) {
 	c.done = make(chan struct{})
 	s.mu.Lock()
-	s.sendLocked(c)
+	if s.closing {
+		s.finishLocked(c, nil, ErrClosed)
+	} else {
+		s.sendLocked(c)
+	}
 	s.mu.Unlock()
 	select {
 	case <-c.done:
@@ -365,16 +383,13 @@ func (s *session) lostLocked(m *message) {
 	l.loseLocked(kind, why)
 }
 
-// keepAlive sends heartbeats, and ends the session at its deadline or when the client closes.
+// keepAlive sends heartbeats, and ends the session at its deadline or when it is no longer needed.
 func (s *session) keepAlive() {
 	for s.ctx.Err() == nil {
 		select {
 		case <-time.After(s.tick()):
 		case <-s.rearm:
 		case <-s.ctx.Done():
-		case <-s.client.ctx.Done():
-			s.close()
-			return
 		}
 	}
 	s.closeEnded()
@@ -387,6 +402,9 @@ func (s *session) tick() time.Duration {
 	s.checkDeadlineLocked()
 	if s.draining && len(s.locks) == 0 && len(s.calls) == 0 {
 		s.endLocked(sessionEnded("the server is shutting down"), expired)
+	}
+	if s.closing && len(s.locks) == 0 && len(s.working) == 0 {
+		s.endLocked(ErrClosed, expired)
 	}
 	next := min(remaining(s.deadline), maxSleep)
 	if s.state != attached {
