@@ -199,7 +199,8 @@ class BaseClient(Generic[LockT]):
 
     def _any_session(self) -> Steps[Session]:
         # A draining daemon rejects new sessions but still serves sessions that hold locks.
-        holding = next((one for one in list(self._sessions) if one.end is None and one.locks.by_id), None)
+        serving = (one for one in list(self._sessions) if one.end is None and not one.is_closing)
+        holding = next((one for one in serving if one.locks.by_id), None)
         return holding if holding is not None and self._current() is None else (yield from self._session())
 
     def _jobs(self, prefix: str) -> Steps[List[Message]]:

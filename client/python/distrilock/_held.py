@@ -24,6 +24,7 @@ class TrackedLock(Protocol):
     _check_at: float
     _renewal: Optional[Request]
     _loss_text: Optional[str]
+    _is_kept: bool
     _sections: Dict[Any, None]
 
     def _deadline(self) -> float: ...
@@ -31,6 +32,7 @@ class TrackedLock(Protocol):
     def _send_renewal(self) -> Request: ...
     def _released(self) -> None: ...
     def _call(self, callback: str) -> None: ...
+    def _keep(self, why: str) -> None: ...
     def _lose(self, why: str, is_expiry: bool = True, reason: Optional[str] = None) -> None: ...
 
 
@@ -66,7 +68,8 @@ class HeldLocks:
     def schedule(self, lock_id: int) -> None:
         lock = self.by_id.get(lock_id)
         if lock is not None:
-            self._set_timer(lock, min(lock._renew_at, lock._deadline()) if lock._loss_text is None else -math.inf)
+            is_renewed = lock._loss_text is None or lock._is_kept
+            self._set_timer(lock, min(lock._renew_at, lock._deadline()) if is_renewed else -math.inf)
 
     def due(self) -> float:
         """Returns when `run_timers` has work next."""
@@ -86,7 +89,7 @@ class HeldLocks:
 
     def _check(self, lock: TrackedLock, now: float, is_connected: bool) -> None:
         lock._check_expiry()
-        if lock._loss_text is not None:
+        if lock._loss_text is not None and not lock._is_kept:
             # The server may still consider the lock held, so schedule a release.
             self._expired.append((now + clock.STOP_SECONDS, lock._id))
             return lock._lose(lock._loss_text)

@@ -51,6 +51,7 @@ class BaseLock:
 
     _loss_text: Optional[str] = None  # set once the lock is lost
     _loss_reason: Optional[str] = None  # the server's reason code, if the server reported the loss
+    _is_kept = False  # whether the loss only reports that the client is closing, so that renewals continue
     _is_releasing = _is_released = False
     _has_early_yield = _is_handed_over = False
     _last_change = 0  # the id of the latest renewal that has changed the TTL
@@ -286,6 +287,8 @@ class BaseLock:
             self._call("on_yield")
 
     def _deadline(self) -> float:
+        if self._is_kept:  # The holder has been told to stop, so there is nothing left to report.
+            return math.inf
         # After a store outage, the session's validity may have run out before this lock was granted. The caller
         # does not get the lock until the ping has renewed it, so until then that is no reason to give the lock up.
         is_pending = self._validity_ping is not None and not self._validity_ping.settled.is_open
@@ -322,9 +325,21 @@ class BaseLock:
             return f"its max_hold of {describe(self._max_hold)} ended"
         return f"its ttl of {describe(self._ttl)} ended"
 
+    def _keep(self, why: str) -> None:
+        """Tells the holder to stop, but keeps renewing the lock. Runs in the I/O thread."""
+        if self._is_kept:
+            return
+        if not self.held:
+            return self._lose(why)
+        self._is_kept, self._loss_text = True, why
+        self._lost.open()
+        self._call("on_lost")
+
     def _lose(self, why: str, is_expiry: bool = True, reason: Optional[str] = None) -> None:
         """Reports the loss of the lock. Runs in the I/O thread."""
         self._session.locks.forget(self._id)
+        if self._is_kept:
+            return
         if is_expiry and self._is_releasing and self._loss_text is None:
             return  # The release began before the lock expired.
         if self._loss_text is None:

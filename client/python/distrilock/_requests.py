@@ -5,7 +5,7 @@ import collections
 import copy
 import json
 import math
-from typing import Callable, Deque, Dict, List, Optional, Set
+from typing import Callable, Collection, Deque, Dict, List, Optional, Set
 
 from . import _clock as clock
 from ._errors import ConnectionError, LockError, Message, NoResponseError
@@ -112,6 +112,12 @@ class PendingRequests:
         self.by_id.clear()
         self._cleanups.clear()
         self._cleanup_since = math.inf
+
+    def reject_all_but(self, ops: Collection[str], error: LockError) -> None:
+        for request in list(self.by_id.values()):
+            if request.op not in ops:
+                self.pop(request.id)
+                request.settle({}, error)
 
     def cleanup_timeout(self) -> float:
         """

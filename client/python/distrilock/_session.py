@@ -35,6 +35,8 @@ from ._wire import BYE, READ_BYTES, Wire
 from ._work import Work
 
 _decode = json.JSONDecoder().decode
+_WAIT_OPS = ("acquire", "lease", "convert")
+_CLOSING_OPS = ("ping", "renew", "cancel", "bye")  # what a closing session needs to keep and free its locks
 
 
 class State(enum.Enum):
@@ -97,7 +99,8 @@ class Session:
         self.work = Work()
         self._client = client
         self._wire: Optional[Wire] = None  # An ended session keeps it, to send what is left.
-        self._bye = Request("bye", {})
+        self._has_kept_locks = False  # whether work was running when the client was closed
+        self._bye = Request("bye", {}, lambda *_: self.finish(session_ended("the client was closed")))
         self._mailbox = Mailbox()
         self._thread = threading.Thread(target=self._run, name="distrilock", daemon=True)
         try:
@@ -136,6 +139,8 @@ class Session:
             if not request.id:  # A request with an id was already settled.
                 request.settle({}, self.end)
             return
+        if self.is_closing and request.op in _WAIT_OPS:  # It would hold up others until the `bye`.
+            return request.settle({}, session_ended("the client was closed"))
         self.requests.number(request)
         frame = request.frame()
         if len(frame) > self.hello["limits"]["frameBytesMax"]:
@@ -239,22 +244,29 @@ class Session:
 
     def _free_stopped(self, lock_id: int) -> None:
         """Frees a lock whose work has stopped. Only the first and the last such lock need all of `_wind_down`."""
-        if self.state is State.OPEN and self.work.in_use and not self.locks.by_id:
+        if self._has_kept_locks and self.work.in_use:
+            self.locks.forget(lock_id)
             self.put(Request("cancel", {"request": lock_id}))
         else:
             self._wind_down(lock_id)
 
     def _wind_down(self, *stopped_ids: int) -> None:
-        """Frees all that is not in use."""
-        waits = [one.id for one in self.requests.with_op("acquire", "lease", "convert")]
-        ids = {*stopped_ids, *self.locks.by_id, *waits}
-        if self._wire is None:
-            self.finish(session_ended("the client was closed"))
+        """Frees all that is not in use. The session keeps the other locks, also through a disconnect."""
+        closed = session_ended("the client was closed")
+        in_use = {lock._id for lock in list(self.work.in_use)}
+        self._has_kept_locks |= bool(in_use)
+        if self._wire is None and not self._has_kept_locks:
+            self.finish(closed)
+        ids = {*stopped_ids, *self.locks.by_id, *(one.id for one in self.requests.with_op(*_WAIT_OPS))}
         # Notify holders first, because a cancel or the `bye` lets other clients acquire their locks.
-        self.locks.lose_all("its session ended: the client was closed")
-        if in_use := list(self.work.in_use):
+        for lock in list(self.locks.by_id.values()):
+            report = lock._keep if lock._id in in_use else lock._lose
+            report("its session ended: the client was closed")
+        if self._wire is None and self.end is None:  # No caller should wait for a resume.
+            self.requests.reject_all_but(_CLOSING_OPS, closed)
+        if in_use:
             self._interrupt_watches()
-            for request_id in ids - {lock._id for lock in in_use}:
+            for request_id in ids - in_use:
                 self.put(Request("cancel", {"request": request_id}))
         elif not self._bye.id:
             self.put(self._bye)
@@ -262,13 +274,12 @@ class Session:
     def close(self, is_callers: Callable[[TrackedLock], bool]) -> Steps[None]:
         """
         Waits for the work under the locks and for the response to `bye`, then ends the session. If the caller
-        cannot wait, is interrupted, or uses a lock itself, the session ends in the background after that work.
+        cannot wait, is interrupted, uses a lock itself or runs out of time, the session ends in the background
+        after that work.
         """
         if not may_wait():
             return
         if not (yield from self.work.wait(is_callers)):
-            # Disconnect without a `bye`, so that the locks expire as if this process had crashed.
-            self.run(functools.partial(self.finish, session_ended("the client was closed")))
             self.work.abandon()
         elif not self.work.in_use:
             yield from self._bye.settled.wait(self.requests.cleanup_timeout())
@@ -408,6 +419,8 @@ class Session:
             return
         # Closing cancels all waits, and releases a lock that was granted meanwhile.
         if self.is_closing and (request.op == "acquire" or (error and error.code == "CANCELLED")):
+            if error is None and not self._bye.id:
+                self.put(Request("cancel", {"request": request.id}))
             error = session_ended("the client was closed")
         request.settle(message, error)
         if request.timer_id:
@@ -462,12 +475,14 @@ class Session:
         self.opened.open()
         self.tried.open()
 
-    def is_drained(self) -> bool:
-        """Whether the session is draining, and has nothing left that a resume would save."""
+    def needs_resume(self) -> bool:
+        """False if the session is closing or draining, and has nothing left that a resume would save."""
+        if self.is_closing:
+            return self._has_kept_locks or bool(self.work.in_use)
         # A request that failed as "unavailable" may have been granted. Only a resume reveals that [P-109].
         # A session whose releases a failover can forget [P-200] is never told to drain.
         is_empty = self.is_draining and self.locks.is_empty()
-        return is_empty and all(one.op == "ping" for one in self.requests.by_id.values())
+        return not is_empty or any(one.op != "ping" for one in self.requests.by_id.values())
 
     def _reconnect(self, error: Exception, connected_at: float) -> None:
         """Handles a disconnect: resumes within the grace period, or ends the session."""
@@ -481,6 +496,8 @@ class Session:
         if "secret" not in self.hello:
             # Other clients may already hold the locks, including those with a release in flight.
             return self.finish(session_ended(str(error)), is_expiry=False)
+        if self.is_closing:
+            self._wind_down()
         if clock.now() - connected_at < clock.RESUME_SECONDS_MAX:
             # Back off, so that a server that drops every connection is not flooded.
             until = clock.now() + clock.backoff(0)

@@ -215,9 +215,9 @@ class Client(BaseClient[Lock]):
         """
         Closes the client, ending all its locks and pending requests. Leases remain. Idempotent.
 
-        Every lock is reported as lost. A lock whose `with` block or callback is running is released when that has
-        finished. `close` waits up to 10 s for other threads, and then leaves their locks to expire, with a
-        RuntimeWarning. It does not wait for the calling thread's own blocks.
+        Every lock is reported as lost. A lock whose `with` block or callback is running stays held until that has
+        finished. `close` waits up to 10 s for other threads, and then returns with a RuntimeWarning, while the
+        client keeps their locks in the background. It does not wait for the calling thread's own blocks.
         """
         for session in run(close_clients([self], is_used_by_thread)):
             session.join()

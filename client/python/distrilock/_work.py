@@ -35,5 +35,5 @@ class Work:
         for stopped in in_use.values():  # Closing again neither waits nor warns.
             stopped.open()
         for lock in in_use:
-            text = f'The client was closed while lock "{lock.name}" was in use, so the lock is left to expire.'
+            text = f'The client was closed while lock "{lock.name}" was in use, so it stays held until the work stops.'
             warnings.warn(f"{text} Make the work stop when lock.lost is set.", RuntimeWarning, stacklevel=1)

@@ -119,6 +119,24 @@ class ApiTest(unittest.TestCase):
             self.assertRaises(distrilock.LockBusyError, self.other.acquire, "a", wait=0.2)
         self.other.acquire("a", wait=5)
 
+    def test_leader_keeps_its_term_after_close_has_returned(self) -> None:
+        elected, may_stop = threading.Event(), threading.Event()
+        self.addCleanup(may_stop.set)
+
+        def work(lock: distrilock.Lock) -> None:
+            elected.set()
+            may_stop.wait()
+
+        leader = threading.Thread(target=lambda: self.client.lead("a", work, failover=2))
+        leader.start()
+        self.assertTrue(elected.wait(TIMEOUT))
+        with mock.patch("distrilock._clock.STOP_WORK_SECONDS", 0.1), self.assertWarnsRegex(RuntimeWarning, "stays held"):
+            self.client.close()
+        self.assertRaises(distrilock.LockBusyError, self.other.acquire, "a", wait=3)
+        may_stop.set()
+        self.other.acquire("a", wait=1)
+        leader.join()
+
     def test_pickling_says_what_to_pass_instead(self) -> None:
         with self.client.lock("a") as lock, self.client.lease("b", ttl=60) as lease:
             for value, advice in ((self.client, "create_client"), (lock, "lock.token"), (lease, "restore_lease")):
