@@ -100,7 +100,7 @@ test("on SIGTERM, warns of a thread that stays inside try (lock)", async (stage)
   await eventually("the lock is held", () => program.output.includes("held"), 30_000);
   program.kill("SIGTERM");
   await within("the JVM exits", program.status, 20_000);
-  match(program.errors, /closed while these locks were in use, so they are left to expire: \[a\]/);
+  match(program.errors, /closed while these locks were in use, .* expire after the JVM has exited: \[a\]/);
 });
 
 test("does not pin virtual threads", async (stage) => {

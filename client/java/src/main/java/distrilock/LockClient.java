@@ -198,10 +198,10 @@ public interface LockClient extends AutoCloseable {
    * Reports all locks as lost, and fails waiting and later requests. A {@link Lease} is not
    * affected, and can still be renewed and released.
    *
-   * <p>A lock that another live thread has acquired is freed when that thread releases it. After 10
-   * s, this logs a warning and leaves the lock to expire, as if the JVM had crashed. A lock with a
-   * lease time is left to expire without that wait. Other locks are freed at once. Inside {@code
-   * withLock}, {@code once} or {@code lead}, this does not wait.
+   * <p>A lock that another live thread has acquired stays held until that thread releases it or
+   * ends. After 10 s, this logs a warning and returns, and the client keeps the lock in the
+   * background. Other locks are freed at once. This does not wait for a lock with a lease time, or
+   * inside {@code withLock}, {@code once} or {@code lead}.
    */
   @Override
   void close();

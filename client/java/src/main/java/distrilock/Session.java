@@ -5,6 +5,7 @@ import java.util.HashSet;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Future;
 import java.util.function.Predicate;
@@ -28,7 +29,11 @@ final class Session {
   static final long STOP_WORK_TIMEOUT_MS = 10_000;
 
   private static final long STOP_WORK_POLL_MS = 50;
+  private static final long BACKGROUND_POLL_MS = 500;
   private static final int REQUEST_BYTES_MAX = 1 << 20; // [P-3]
+
+  /** What a closing session needs to keep and free its locks. */
+  private static final Set<String> CLOSING_OPS = Set.of("ping", "renew", "release", "cancel");
 
   private enum State {
     /** No server has accepted the session yet. */
@@ -44,8 +49,9 @@ final class Session {
   final SessionPool pool;
 
   /** Completes when the session has ended and its connection is closed. */
-  final CompletableFuture<Void> disconnected = new CompletableFuture<>();
+  private final CompletableFuture<Void> disconnected = new CompletableFuture<>();
 
+  private final CompletableFuture<Void> closed = new CompletableFuture<>();
   private final CompletableFuture<Void> ended = new CompletableFuture<>();
   private final Monitor monitor;
 
@@ -62,6 +68,7 @@ final class Session {
   private String id;
   private long lastId;
   private boolean isDraining;
+  private boolean isClosing;
 
   /** Whether every server has failed since the session last had a connection. */
   private boolean isUnreachable;
@@ -129,6 +136,10 @@ final class Session {
   void send(Call call) {
     if (state == State.ENDED || (call.failsFast && isUnreachable)) {
       call.handler.accept(call, outage);
+      return;
+    }
+    if (isClosing && !CLOSING_OPS.contains(call.op)) {
+      call.handler.accept(call, LockException.clientClosed());
       return;
     }
     call.id = nextId();
@@ -228,7 +239,7 @@ final class Session {
           locks.remove(lock.id);
           done.run();
         };
-    var fields = Json.object("lock", lock.id, "expired", lock.isLost() ? true : null);
+    var fields = Json.object("lock", lock.id, "expired", lock.hasExpired() ? true : null);
     send(Call.persistent("release", fields, handler));
   }
 
@@ -445,21 +456,33 @@ final class Session {
     List.copyOf(calls.values()).forEach(call -> finish(call, error));
   }
 
-  /** Ends waits and idle locks at once, and every other lock when its thread has finished. */
-  void close() {
-    List<Call> pending = List.copyOf(calls.values());
+  /**
+   * Ends waits and idle locks at once, and keeps every other lock until its thread has finished.
+   * Returns a future that completes when the caller need not wait for that any longer.
+   */
+  CompletableFuture<Void> close() {
+    isClosing = true;
     // Notify the holders first, because a release lets other clients acquire their locks.
-    failAll(LockException.clientClosed(), Loss.EXPIRED);
-    for (Call call : pending) {
-      if (call.op.equals("acquire") || call.op.equals("lease")) {
-        post("cancel", Json.object("request", call.id));
+    List.copyOf(locks.values()).forEach(SessionLock::keepUntilReleased);
+    for (Call call : List.copyOf(calls.values())) {
+      if (!CLOSING_OPS.contains(call.op)) {
+        finish(call, LockException.clientClosed());
+      }
+      if (call.writes > 0 && (call.op.equals("acquire") || call.op.equals("lease"))) {
+        cancel(call.id);
       }
     }
     locks.values().forEach(SessionLock::detachFromClosingThread);
-    awaitWork(Moment.now());
+    releaseIdleLocks();
+    if (locks.values().stream().anyMatch(SessionLock::isInUse)) {
+      awaitWork(Moment.now());
+    } else {
+      finishClosing();
+    }
+    return closed;
   }
 
-  private void awaitWork(Moment start) {
+  private void releaseIdleLocks() {
     var hasStopped = new HashMap<Thread, Boolean>();
     for (SessionLock lock : List.copyOf(locks.values())) {
       Thread thread = lock.thread();
@@ -468,30 +491,68 @@ final class Session {
         lock.startRelease();
       }
     }
-    // A thread that lets a lease time run out never releases the lock, so waiting would not help.
-    List<SessionLock> inUse = locks.values().stream().filter(lock -> !lock.hasLeaseTime()).toList();
-    if (!inUse.isEmpty() && start.elapsedMs() < STOP_WORK_TIMEOUT_MS) {
-      monitor.schedule(STOP_WORK_POLL_MS, () -> awaitWork(start));
-      return;
-    }
-    if (inUse.isEmpty()) {
-      disconnect();
-      return;
-    }
-    List<String> names = inUse.stream().limit(10).map(SessionLock::name).toList();
-    monitor.afterUnlock(() -> warnAndDisconnect(names));
   }
 
-  /** Warns first, because the disconnect ends the shutdown hook, and then the JVM halts. */
-  private void warnAndDisconnect(List<String> names) {
+  /** Polls while the caller of {@link #close} waits, because a thread can end without a release. */
+  private void awaitWork(Moment start) {
+    releaseIdleLocks();
+    if (locks.isEmpty()) {
+      finishClosing();
+      return;
+    }
+    // A thread that lets a lease time run out never releases the lock, so waiting would not help.
+    List<SessionLock> awaited =
+        locks.values().stream().filter(lock -> lock.isInUse() && !lock.hasLeaseTime()).toList();
+    if (awaited.isEmpty()) {
+      flushAndStopWaiting();
+    } else if (start.elapsedMs() < STOP_WORK_TIMEOUT_MS) {
+      monitor.schedule(STOP_WORK_POLL_MS, () -> awaitWork(start));
+      return;
+    } else {
+      List<String> names = awaited.stream().limit(10).map(SessionLock::name).toList();
+      monitor.afterUnlock(() -> warnAndStopWaiting(names));
+    }
+    monitor.schedule(STOP_WORK_POLL_MS, this::keepInBackground);
+  }
+
+  /** The JVM may exit next, so this waits briefly until the server has read the releases. */
+  private void flushAndStopWaiting() {
+    Runnable stop = () -> monitor.afterUnlock(() -> closed.complete(null));
+    Future<?> timeout = monitor.schedule(RESPONSE_TIMEOUT_MS, stop);
+    Call.Handler handler =
+        (call, error) -> {
+          Monitor.cancel(timeout);
+          stop.run();
+        };
+    send(new Call("ping", Json.object(), handler));
+  }
+
+  /** Warns first, because the JVM halts as soon as the shutdown hook has returned. */
+  private void warnAndStopWaiting(List<String> names) {
     try {
       Threads.warn(
-          "The client was closed while these locks were in use, so they are left to expire: "
+          "The client was closed while these locks were in use, so they stay held until their"
+              + " release, or expire after the JVM has exited: "
               + names,
           null);
     } finally {
-      monitor.run(this::disconnect);
+      closed.complete(null);
     }
+  }
+
+  private void keepInBackground() {
+    releaseIdleLocks();
+    if (locks.isEmpty()) {
+      finishClosing();
+    } else if (state != State.ENDED) {
+      monitor.schedule(BACKGROUND_POLL_MS, this::keepInBackground);
+    }
+  }
+
+  private void finishClosing() {
+    failAll(LockException.clientClosed(), Loss.EXPIRED);
+    disconnected.thenRun(() -> closed.complete(null));
+    disconnect();
   }
 
   /** Ends the session on the server or, if a thread may still use a lock, leaves it to expire. */

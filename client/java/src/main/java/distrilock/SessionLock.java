@@ -35,6 +35,9 @@ final class SessionLock implements HeldLock {
   private State state = State.HELD;
   private String lossMessage;
 
+  /** Whether the loss only reports that the client is closing, so that renewals continue. */
+  private boolean isKept;
+
   /** Null until the release is sent. Completes when the server has confirmed the release. */
   private CompletableFuture<Void> released;
 
@@ -164,14 +167,14 @@ final class SessionLock implements HeldLock {
 
   /** Notifies the holder. The server may still consider the lock held, so a release follows. */
   void lose(Loss kind, String why) {
+    if (isKept && !session.hasEnded()) { // The server has ended the lock.
+      sendRelease();
+    }
     // An expiry after the release is harmless. Any other loss may have happened during the work.
     if (state == State.LOST || (state == State.RELEASED && kind == Loss.EXPIRED)) {
       return;
     }
-    stop(State.LOST);
-    lossMessage = why;
-    interruptBlock();
-    notifyListeners();
+    reportLoss(why);
     if (!session.hasEnded()) {
       // The client gives a lease time up 2% early, but its holder may count on the whole time to
       // keep others out.
@@ -179,6 +182,30 @@ final class SessionLock implements HeldLock {
       long delayMs = Session.STOP_DELAY_MS + (isLeaseTime ? ttlMs / 50 : 0);
       timer = monitor.schedule(delayMs, this::releaseAfterLoss);
     }
+  }
+
+  /** Tells the holder to stop because the client is closing, but keeps renewing the lock. */
+  void keepUntilReleased() {
+    if (currentState() != State.HELD) {
+      return;
+    }
+    isKept = true;
+    reportLoss(LockException.clientClosed().getMessage());
+    if (deadline != null) {
+      tick();
+    }
+  }
+
+  /** Whether the lock has ended against the will of its holder and its client. */
+  boolean hasExpired() {
+    return isLost() && !isKept;
+  }
+
+  private void reportLoss(String why) {
+    stop(State.LOST);
+    lossMessage = why;
+    interruptBlock();
+    notifyListeners();
   }
 
   private void notifyListeners() {
@@ -213,6 +240,10 @@ final class SessionLock implements HeldLock {
 
   boolean hasLiveThread() {
     return thread != null && thread.isAlive();
+  }
+
+  boolean isInUse() {
+    return thread != null || isUsedAtExit();
   }
 
   /** Whether an asynchronous holder may be working. It has not asked for the client to close. */
@@ -262,21 +293,28 @@ final class SessionLock implements HeldLock {
 
   /** Applies the server's promise that {@code leftMs} remain of the TTL or maximum hold. */
   void extend(Moment sent, long leftMs) {
-    if (currentState() == State.HELD) {
+    if (needsTimer()) {
       deadline = sent.safeDeadline(leftMs, Math.min(ttlMs, request.lifetimeMs("maxHold")));
       renewAt = sent.plus(renewEveryMs);
       tick();
     }
   }
 
+  private boolean needsTimer() {
+    return currentState() == State.HELD || (isKept && released == null && !session.hasEnded());
+  }
+
   private void tick() {
-    if (currentState() != State.HELD) {
+    if (!needsTimer()) {
       return;
     }
     if (renewAt != null && renewAt.remainingMs() <= 0) {
       session.send(newRenewal());
     }
-    long nextMs = Math.min(deadline.remainingMs(), Session.SLEEP_MS_MAX);
+    long nextMs = Session.SLEEP_MS_MAX;
+    if (!isKept) {
+      nextMs = Math.min(nextMs, deadline.remainingMs());
+    }
     if (renewAt != null) {
       nextMs = Math.min(nextMs, renewAt.remainingMs());
     }
@@ -440,6 +478,7 @@ final class SessionLock implements HeldLock {
     if (released == null) {
       var future = new CompletableFuture<Void>();
       released = future;
+      Monitor.cancel(timer);
       session.release(this, () -> monitor.afterUnlock(() -> future.complete(null)));
     }
     return released;

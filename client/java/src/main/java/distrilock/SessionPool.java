@@ -56,12 +56,13 @@ final class SessionPool {
     return closed != null;
   }
 
-  /** Closes all sessions, and returns a future for their end. May be called more than once. */
+  /** Closes all sessions, and returns a future to wait for. May be called more than once. */
   CompletableFuture<?> close() {
     if (!isClosed()) {
-      var ends = all.stream().map(session -> session.disconnected);
-      closed = CompletableFuture.allOf(ends.toArray(CompletableFuture<?>[]::new));
-      List.copyOf(all).forEach(Session::close);
+      closed = new CompletableFuture<>(); // The calls that fail next must not be retried.
+      var ends = List.copyOf(all).stream().map(Session::close);
+      CompletableFuture.allOf(ends.toArray(CompletableFuture<?>[]::new))
+          .thenRun(() -> closed.complete(null));
     }
     return closed;
   }
