@@ -1088,9 +1088,10 @@ export class Client extends Requester implements AsyncDisposable {
   /**
    * Closes the client, ending all its locks and pending requests. Leases remain. Idempotent.
    *
-   * Every `lock.signal` aborts. A lock whose callback or `await using` block is still running is released
-   * when that has finished. If it has not finished after 10 s, the lock is left to expire, as if this process
-   * had crashed. So are all locks if the client is disconnected.
+   * Every `lock.signal` aborts. A lock whose callback or `await using` block is still running stays held
+   * until that has finished. After 10 s this method stops waiting, and the client keeps the lock in the
+   * background, which does not keep the process alive. Over WebSocket, only a browser does so, and other
+   * runtimes leave the lock to expire. So do all runtimes with idle locks if the client is disconnected.
    *
    * Resolves when the server confirms, or after 2 s without a response. In the async context of a running
    * callback it resolves at once, and {@link closed} resolves when it has finished.

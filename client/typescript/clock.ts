@@ -17,6 +17,8 @@ export interface Clock {
   after(ms: number, run: () => void): () => void;
   /** Keeps the process alive until the returned function is called. Absent if every timer keeps it alive. */
   hold?(): () => void;
+  /** Stops all timers from keeping the process alive, within 2 s for those that are running. */
+  unref?(): void;
 }
 
 /** Awaits a promise and keeps the process alive until it settles. */
@@ -51,13 +53,13 @@ export function suspendAwareClock(monotonic: () => number, wall: () => number): 
 
 const now = suspendAwareClock(() => performance.now(), () => Date.now());
 
-function after(ms: number, run: () => void, isIdle = false): () => void {
+function after(ms: number, run: () => void, isIdle = () => false): () => void {
   const dueMs = now() + ms;
   let timer: ReturnType<typeof setTimeout>;
   const sleep = (leftMs: number) => {
     timer = setTimeout(wake, Math.min(leftMs, SLICE_MS));
     // In browsers, `setTimeout` returns a number with no `unref`.
-    if (isIdle) (timer as { unref?(): void }).unref?.();
+    if (isIdle()) (timer as { unref?(): void }).unref?.();
   };
   const wake = () => {
     // Timers can fire slightly early.
@@ -78,9 +80,20 @@ export const STEADY_CLOCK: Clock = { now: () => performance.now(), after };
 /** The clock of the runtime, with timers that do not keep the process alive. */
 export const IDLE_CLOCK: Clock = {
   now,
-  after: (ms, run) => after(ms, run, true),
+  after: (ms, run) => after(ms, run, () => true),
   hold: () => after(Infinity, () => {}),
 };
+
+/** Returns a clock that is like {@link RUNTIME_CLOCK} until `unref`, and then like {@link IDLE_CLOCK}. */
+export function unrefableClock(): Clock {
+  const isIdle = () => clock.hold !== undefined;
+  const clock: Clock = {
+    now,
+    after: (ms, run) => after(ms, run, isIdle),
+    unref: () => clock.hold = IDLE_CLOCK.hold!,
+  };
+  return clock;
+}
 
 /** Returns this host's wall clock, which selects the period of a scheduled job. */
 export function wallTime(): number {

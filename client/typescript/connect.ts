@@ -6,7 +6,7 @@
 import { type Certificates, type Dial, dialer, parseAddress, SERVER_DEFAULT } from "./address.ts";
 import { Client, type ConnectedClient } from "./client.ts";
 import { loadClientConfig } from "./client_config.ts";
-import { type Clock, IDLE_CLOCK, keepingAlive, RUNTIME_CLOCK } from "./clock.ts";
+import { type Clock, IDLE_CLOCK, keepingAlive, unrefableClock } from "./clock.ts";
 import { parseAccessKey, parseCertificates, parsePastedCertificates } from "./credentials.ts";
 import { ConnectionError, LockError, sentence } from "./errors.ts";
 import { Failover, type FailoverOptions } from "./failover.ts";
@@ -264,7 +264,7 @@ function failoverOptions(
     : Math.ceil(checkedDuration("grace", grace!, GRACE_MS_MIN, LIFE_MS_MAX));
   const prefixFault = typeof prefix === "string" ? lockNameFault(`${prefix}x`) : "it is not a string";
   if (prefixFault) throw new TypeError(`Invalid prefix ${JSON.stringify(prefix)}: ${prefixFault}.`);
-  const clock = internals.clock ?? (options.unref ? IDLE_CLOCK : RUNTIME_CLOCK);
+  const clock = internals.clock ?? (options.unref ? IDLE_CLOCK : unrefableClock());
   const { dial, end } = createDialer(dialerOptions, clock);
   return {
     servers,
@@ -317,7 +317,11 @@ function createDialer(
 ): { readonly dial: Dial; readonly end: () => void } {
   const [option] = Object.keys(unknown);
   if (option) throw new TypeError(`Unknown option "${option}".`);
-  if (liveness === "event-loop") return { dial: dialer({ webSocket, ca, unref }), end() {} };
+  if (liveness === "event-loop") {
+    // A socket keeps the process alive only as long as the client's timers do.
+    const dial: Dial = (...target) => dialer({ webSocket, ca, unref: unref || !!clock.hold })(...target);
+    return { dial, end() {} };
+  }
   if (liveness !== "process") {
     throw new TypeError(`Invalid liveness: expected "event-loop" or "process", got "${liveness}".`);
   }

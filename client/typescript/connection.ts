@@ -129,6 +129,12 @@ export class Connection implements TransportEvents {
     this.#transport?.flush?.();
   }
 
+  /** Stops the connection from keeping the process alive. Returns false if its transport cannot do that. */
+  unref(): boolean {
+    this.#transport?.unref?.();
+    return this.#transport?.unref !== undefined;
+  }
+
   /**
    * Monitors the server: pings after one silent interval, and fails the connection after three ([P-17]).
    * Counting intervals instead of elapsed time lets a client that was suspended read its buffered input
@@ -224,6 +230,9 @@ const BACKGROUND_OPERATIONS: ReadonlySet<Operation> = new Set([
   "cancel",
 ]);
 
+/** What a closing session needs to keep its locks. */
+const UPKEEP_OPERATIONS: ReadonlySet<Operation> = new Set(["hello", "ping", "renew"]);
+
 /** See {@link Pending.call}. */
 const UNTRACED_OPERATIONS: ReadonlySet<Operation> = new Set(["acquire", "release", "lease", "releaseLease"]);
 
@@ -277,6 +286,8 @@ export class Requests {
   #isProbing = false;
   #lastId = 0;
   #end: ConnectionError | undefined;
+  /** See {@link endAllButUpkeep}. */
+  #closing: ConnectionError | undefined;
 
   /**
    * @param write Sends one frame, or returns false while there is no connection.
@@ -301,7 +312,8 @@ export class Requests {
   ): SentRequest<T> {
     const id = ++this.#lastId;
     const call = UNTRACED_OPERATIONS.has(op) ? undefined : new Error();
-    if (this.#end !== undefined) return { id, response: Promise.reject(errorFrom(this.#end, call)) };
+    const refusal = this.#end ?? (this.#closing && !UPKEEP_OPERATIONS.has(op) ? this.#closing : undefined);
+    if (refusal !== undefined) return { id, response: Promise.reject(errorFrom(refusal, call)) };
     const request = inWholeMs({ id, op, ...fields });
     let checked = checkRequest(request);
     // Validate both forms: the prefix would hide an empty name, and can make a name too long.
@@ -502,6 +514,12 @@ export class Requests {
     this.#others.delete(id);
     this.#pending.get(id)?.reject(error);
     this.#pending.delete(id);
+  }
+
+  /** Rejects the pending and future requests, except for those that keep the session and its locks alive. */
+  endAllButUpkeep(error: ConnectionError): void {
+    this.#closing = error;
+    for (const [id, { op }] of [...this.#pending]) if (!UPKEEP_OPERATIONS.has(op)) this.fail(id, error);
   }
 
   /** Rejects all pending and future requests. */

@@ -124,7 +124,10 @@ type State =
    * wait up to `connectTimeoutMs`.
    */
   | { readonly name: "connected"; readonly current: LiveSession }
-  /** Requests are rejected with `error`. Once `closed` resolves, no timers or connections remain. */
+  /**
+   * Requests are rejected with `error`. Once `closed` resolves, the only timers and connections that remain
+   * are those of sessions whose work has outlasted the wait. They do not keep the process alive.
+   */
   | { readonly name: "closed"; readonly error: ConnectionError };
 
 /** The latest connection error for each server. */
@@ -166,6 +169,8 @@ export class Failover implements SessionEvents {
   /** Shared with forks. */
   readonly #stores: KnownStores;
   readonly #closing = new AbortController();
+  /** Aborted when the client is closed, and no session keeps a lock for running work any longer. */
+  readonly #resuming = new AbortController();
   /** Aborted when the application calls `close`. */
   readonly #quitting = new AbortController();
   #state: State = { name: "idle" };
@@ -393,10 +398,7 @@ export class Failover implements SessionEvents {
     };
   }
 
-  /**
-   * Ends all sessions as `Session.close` does. Idempotent; resolves when all connections are
-   * closed.
-   */
+  /** Closes all sessions as `Session.close` does. Idempotent. */
   close(): Promise<void> {
     for (const each of [this, ...this.#forks.values()]) each.#quitting.abort(NO_LONGER_NEEDED);
     return this.#shutDown(new ConnectionError("Session ended: the client was closed."), null);
@@ -404,9 +406,9 @@ export class Failover implements SessionEvents {
 
   onDetached(session: Session, error: ConnectionError): void {
     const entry = this.#entries.get(session);
-    if (entry === undefined || this.#state.name === "closed") return;
+    if (entry === undefined) return;
     this.#emitDisconnected(entry, error, true);
-    const search = childController(this.#closing.signal);
+    const search = childController(this.#resuming.signal);
     this.#run(this.#resume(entry, search).finally(() => search.abort(NO_LONGER_NEEDED)));
   }
 
@@ -726,7 +728,8 @@ export class Failover implements SessionEvents {
   async #shutDown(error: ConnectionError, reason: ConnectionError | null): Promise<void> {
     if (this.#state.name === "closed") return void await this.closed;
     this.#state = { name: "closed", error };
-    const ended = [
+    const { sessions } = this;
+    const closing = [
       ...[...this.#entries.keys()].map((session) => session.close(error)),
       ...[...this.#forks.values()].map((fork) => fork.#shutDown(error, reason)),
     ];
@@ -734,11 +737,20 @@ export class Failover implements SessionEvents {
     for (const waiter of this.#waiters) waiter.resolve(undefined);
     for (const { listener } of this.#watches) listener.end(error);
     this.#watches.clear();
-    await Promise.all([...ended, ...this.#tasks]);
-    assert(this.#entries.size === 0, "a closed client has no sessions");
-    this.#options.onClosed();
+    const cleanedUp = this.#cleanUp(sessions, error);
+    await Promise.all(closing);
+    if (sessions.every(({ end }) => end !== undefined)) await cleanedUp;
     this.#resolveClosed(reason);
     this.status.emit({ type: "closed", error: reason });
+  }
+
+  /** Stops all background tasks once the last session of a closed client has ended. */
+  async #cleanUp(sessions: readonly Session[], error: ConnectionError): Promise<void> {
+    await Promise.all(sessions.map(({ ended }) => ended));
+    this.#resuming.abort(error);
+    await Promise.all([...sessions.map((session) => session.close(error)), ...this.#tasks]);
+    assert(this.#entries.size === 0, "a closed client has no sessions");
+    this.#options.onClosed();
   }
 
   /** Runs a background task, which {@link close} waits for. */

@@ -116,7 +116,7 @@ export class Locks {
     for (const [id, lock] of this.#locks) {
       const now = heldById.get(id);
       const loss = lost.find(({ lock }) => lock === id);
-      if (!lock.held && !loss) {
+      if (!lock.held && !lock.isKept && !loss) {
         // Retry a failed release. A release that is merely unanswered has already been resent.
         void lock.releaseNow();
       } else if (!now) {
@@ -136,6 +136,22 @@ export class Locks {
     this.forEach((lock) => lock.lose("session", details));
     this.#locks.clear();
     this.briefWaits.stopIfIdle();
+  }
+
+  /** Signals all locks as lost because the client is closing, but keeps those that are in use. */
+  keepInUse(details: LossDetails): void {
+    for (const [id, lock] of [...this.#locks]) {
+      if (this.inUse.has(id)) lock.keep(details);
+      else this.drop(id, details);
+    }
+  }
+
+  /** Stops renewing and tracking a lock, which the caller must cancel. A pending release counts as done. */
+  drop(id: number, details: LossDetails): void {
+    const lock = this.#locks.get(id);
+    lock?.limitLossReasons([]);
+    lock?.lose("session", details);
+    this.forget(id);
   }
 
   /** Removes a lock that has ended. */

@@ -7,7 +7,7 @@
  * DETACHED  → OPEN      [#onHello]     the session was resumed on a new connection
  * OPEN      → ENDED     [onBroken]     the connection dropped, and the session cannot be resumed
  * any other → ENDED     [terminate]    the server ended the session, or broke the protocol
- * any other → ENDED     [#endLocally]  the session timer expired, or the application closed the client
+ * any other → ENDED     [#endLocally]  the session timer expired, or the client is closed and its work has stopped
  * ```
  *
  * Pings restart the _session timer_, which runs for the grace period. The server ends the session soon after
@@ -122,6 +122,12 @@ export class Session implements ConnectionListener, LockSession {
   /** The error from the most recent rejected resume. */
   refusal: LockError | undefined;
   isDraining = false;
+  /** Set if the client was closed while work was running. `isAwaited` until {@link close} stops waiting. */
+  #closing: { readonly error: ConnectionError; isAwaited: boolean } | undefined;
+  #resolveEnded!: () => void;
+
+  /** Resolves when the session has ended locally. Never rejects. */
+  readonly ended: Promise<void> = new Promise((resolve) => this.#resolveEnded = resolve);
 
   private constructor(options: SessionOptions) {
     this.#options = options;
@@ -270,42 +276,74 @@ export class Session implements ConnectionListener, LockSession {
   }
 
   /**
-   * Ends the session locally, which signals all its locks as lost, and then on the server. If the work under
-   * a lock does not stop, the session is left to expire as if this process had crashed. Resolves once all its
-   * connections have closed.
+   * Signals all locks as lost, and ends the session once the work under them has stopped. Resolves when its
+   * connections have closed, or when the session has to continue in the background: because the work has not
+   * stopped in time, or because its locks can only be freed after a resume.
    */
   async close(error: ConnectionError): Promise<void> {
-    const connection = this.#connection;
-    const ids = [...this.locks.ids(), ...this.requests.waitIds()];
-    const wasAlive = this.#state.name !== "ended";
-    // Notify holders first, because the `bye` lets other clients acquire their locks.
-    if (wasAlive) this.#endLocally(error, undefined, connection);
-    if (wasAlive && this.locks.inUse.size > 0) await this.#awaitWork(ids);
-    if (this.#state.name === "ended") this.#state.connection = undefined;
-    if (this.locks.inUse.size > 0) connection?.close();
-    else if (connection !== undefined) this.#sendBye(connection);
+    if (this.#state.name === "ended" || this.locks.inUse.size === 0) this.#leave(error);
+    else if (this.#closing === undefined) await this.#awaitWork(error);
+    if (this.#state.name !== "ended") return;
     await keepingAlive(this.clock, Promise.all([...this.#connections].map(({ ended }) => ended)));
   }
 
-  /** Cancels the requests `ids`, each as soon as its lock is not in use. Gives up after a time limit. */
-  async #awaitWork(ids: readonly number[]): Promise<void> {
+  /** Ends the session locally and on the server. If a lock is still in use, leaves the session to expire. */
+  #leave(error: ConnectionError): void {
+    const connection = this.#connection;
+    // Notify holders first, because the `bye` lets other clients acquire their locks.
+    if (this.#state.name !== "ended") this.#endLocally(error, undefined, connection);
+    if (this.#state.name === "ended") this.#state.connection = undefined;
+    if (this.locks.inUse.size > 0) connection?.close();
+    else if (connection !== undefined) this.#sendBye(connection);
+  }
+
+  /** Frees each lock as soon as it is not in use, and waits for that for a limited time. */
+  async #awaitWork(error: ConnectionError): Promise<void> {
     const { inUse } = this.locks;
-    for (const id of ids) if (!inUse.has(id)) this.#cancel(id);
-    // The process may be exiting, in which case no more microtasks run.
-    this.#connection?.flush();
+    this.#closing = { error, isAwaited: true };
+    // From now on, only this wait and the work itself keep the process alive.
+    this.clock.unref?.();
     let disarm = () => {};
     const stopped = new Promise<void>((resolve) => {
       disarm = this.clock.after(STOP_WORK_MS_MAX, resolve);
-      this.locks.onWorkStopped = (id) => inUse.size > 0 ? this.#cancel(id) : resolve();
+      this.locks.onWorkStopped = (id) => {
+        this.locks.drop(id, { cause: error });
+        this.#free([id]);
+        if (inUse.size === 0) resolve();
+      };
     });
+    const ids = [...this.locks.ids(), ...this.requests.waitIds(), ...this.#watches.keys()];
+    this.#watches.clear();
+    this.requests.endAllButUpkeep(error);
+    // Notify holders first, because a cancel lets other clients acquire their locks.
+    this.locks.keepInUse({ cause: error });
+    this.#free(ids.filter((id) => !inUse.has(id)));
     await keepingAlive(this.clock, stopped);
     disarm();
+    this.#closing.isAwaited = false;
+    this.#free([]);
+    const fate = this.end ? "ends as after a crash" : "stays held until the work stops";
     for (const { name } of inUse.values()) {
       const advice = "Make the work stop when lock.signal aborts, or release the lock before closing.";
-      const message =
-        `The client was closed while lock "${name}" was in use, so the lock ends as after a crash.`;
+      const message = `The client was closed while lock "${name}" was in use, so the lock ${fate}.`;
       builtin("process")?.emitWarning(`distrilock: ${message} ${advice}`);
     }
+  }
+
+  /**
+   * Cancels requests of a closing session, and ends the session if it has no more reason to continue. While
+   * it is detached, that is left to the resume.
+   */
+  #free(ids: readonly number[]): void {
+    if (this.#state.name !== "open" || this.#closing === undefined) return;
+    const { connection } = this.#state;
+    const { error, isAwaited } = this.#closing;
+    if (this.locks.inUse.size === 0) return this.#leave(error);
+    for (const id of ids) this.#cancel(id);
+    // The process may be exiting, in which case no more microtasks run.
+    connection.flush();
+    // Outside a browser, an open WebSocket would keep the process alive for ever if the work never stops.
+    if (!isAwaited && !connection.unref() && builtin("os")) this.#leave(error);
   }
 
   #sendBye(connection: Connection): void {
@@ -315,7 +353,7 @@ export class Session implements ConnectionListener, LockSession {
     // Let the server close the connection, which signals that the session has ended. If the client closed
     // first, a proxy could complete the close before the locks are free.
     const stop = this.clock.after(BYE_MS_MAX, () => connection.close());
-    void connection.ended.then(stop);
+    void keepingAlive(this.clock, connection.ended).then(stop);
   }
 
   /** Ends the session and closes its connection without a `bye`. `why` appears in each `LockLostError`. */
@@ -345,6 +383,7 @@ export class Session implements ConnectionListener, LockSession {
     this.locks.loseAll({ cause: error, why });
     this.#watches.clear();
     this.requests.end(error);
+    this.#resolveEnded();
     if (previous.name !== "open") previous.connection?.close();
     if (previous.name !== "opening") this.#options.events.onEnded(this, error);
   }
@@ -472,6 +511,8 @@ export class Session implements ConnectionListener, LockSession {
     }
     if (this.#timer !== undefined) this.renewer?.keep("session", this.#timer.renewedLifeMs!);
     if (this.#validity !== undefined) this.renewer?.keep("validity", this.#validity.renewedLifeMs!);
+    // The work may have stopped meanwhile. Let the caller of `resume` see its success before the session ends.
+    if (this.#closing !== undefined) this.clock.after(0, () => this.#free([]));
   }
 
   #startTimers(hello: HelloResponse, sinceMs: number): void {
@@ -497,7 +538,8 @@ export class Session implements ConnectionListener, LockSession {
     const lifeMs = grace ?? (heartbeatMs ? MISSED_BEATS_MAX * heartbeatMs : undefined);
     this.#timer = begin("session", lifeMs, ({ why: pause }) => {
       const why = pause ?? this.refusal?.message ?? `no response from the server for ${lifeMs} ms`;
-      this.#endLocally(sessionEnded(why), why, this.#connection);
+      if (this.#closing !== undefined) this.terminate(sessionEnded(why), why);
+      else this.#endLocally(sessionEnded(why), why, this.#connection);
     });
     this.#validity = begin(
       "validity",

@@ -5,11 +5,12 @@
  * HELD → RELEASED [#markReleasing]         a release request was sent
  * HELD → RELEASED [markCancelled]          a cancel released the lock before the caller received it
  * HELD → LOST     [lose, lapse]            the lock, its session or its validity ended; the signal aborts
+ * HELD → LOST     [keep]                   the client is closing; the signal aborts, but renewals continue
  * RELEASED → LOST [lose]                   the server ended the lock before it received the release
  * ```
  *
- * The client renews a lock only while it is HELD. A lock never returns to HELD, because even a release that
- * failed may have taken effect on the server.
+ * The client renews a lock only while it is HELD or kept. A lock never returns to HELD, because even a
+ * release that failed may have taken effect on the server.
  *
  * @module
  */
@@ -143,7 +144,7 @@ type State =
   /** While the release is in flight, one of `lossReasons` can show that the lock was lost first. */
   | { readonly name: "released"; lossReasons: readonly LossReason[] }
   /** If the lock has expired only on the client's clock, the server may still consider it held. */
-  | { readonly name: "lost"; readonly error: LockLostError; isExpiredLocally: boolean };
+  | { readonly name: "lost"; readonly error: LockLostError; isExpiredLocally: boolean; isKept?: boolean };
 
 /** A {@link Lock}, with the methods that only its session may call. */
 export class SessionLock implements GrantedLock {
@@ -553,7 +554,7 @@ export class SessionLock implements GrantedLock {
   delegateRenewal(): void {
     if (this.#timer === undefined) return;
     const { renewer } = this.#session;
-    const lifeMs = this.#state.name === "held" ? this.#timer.renewedLifeMs : undefined;
+    const lifeMs = this.#isRenewed ? this.#timer.renewedLifeMs : undefined;
     if (lifeMs === undefined) renewer?.drop(this.id);
     else renewer?.keep(this.id, lifeMs);
   }
@@ -584,6 +585,22 @@ export class SessionLock implements GrantedLock {
     const error = new LockLostError(this, reason, { ...details, limitMs: this.#limitMs(reason) });
     this.#end({ name: "lost", error, isExpiredLocally });
     this.#controller?.abort(this.#loss);
+  }
+
+  /** Tells the holder to stop, but keeps renewing the lock until {@link lose} is called. */
+  keep(details: LossDetails): void {
+    if (!this.held) return;
+    const error = new LockLostError(this, "session", details);
+    this.#state = { name: "lost", error, isExpiredLocally: false, isKept: true };
+    this.#controller?.abort(error);
+  }
+
+  get isKept(): boolean {
+    return this.#state.name === "lost" && this.#state.isKept === true;
+  }
+
+  get #isRenewed(): boolean {
+    return this.#state.name === "held" || this.isKept;
   }
 
   /** Returns the duration that a loss names. It is not rounded up, so that a wrong unit shows. */
@@ -694,7 +711,12 @@ export class SessionLock implements GrantedLock {
 
   /** Records that the server no longer holds the lock, so a lost lock needs no release. */
   #endedOnServer(): void {
-    if (this.#state.name === "lost") this.#state.isExpiredLocally = false;
+    if (this.#state.name !== "lost") return;
+    this.#state.isExpiredLocally = false;
+    if (!this.isKept) return;
+    this.#state.isKept = false;
+    this.#timer?.stop();
+    this.delegateRenewal();
   }
 
   /** Sends a request about the lock. */
@@ -728,7 +750,7 @@ export class SessionLock implements GrantedLock {
     if (timer.renewedLifeMs !== renewedLifeMs) this.delegateRenewal();
     try {
       await this.#request("renew", { ttl, atLeast }, ({ expires, expiresIn }) => {
-        if (this.#state.name !== "held") return;
+        if (!this.#isRenewed) return;
         this.#expires = expires;
         if (this.#options.renewEveryMs) this.#session.confirm(sentMs);
         timer.renewed(sentMs, pending, expiresIn);

@@ -153,6 +153,10 @@ export class TcpTransport implements Transport {
     this.#batch.flush();
   }
 
+  unref(): void {
+    (this.#socket as Partial<Socket>).unref?.();
+  }
+
   close(): void {
     if (this.#closing !== undefined || this.#socket.destroyed) return;
     this.flush();

@@ -20,6 +20,8 @@ export interface Transport {
   flush?(): void;
   /** Flushes queued frames and closes. `onClose` follows even if the peer is unresponsive. Idempotent. */
   close(): void;
+  /** Stops the transport from keeping the process alive. Absent for a WebSocket, which has no such API. */
+  unref?(): void;
   /** The renewal worker. Defined only with `liveness: "process"`. */
   readonly renewer?: Renewer;
   /**

@@ -65,6 +65,8 @@ export interface Port<In, Out> {
   post(message: Out): void;
   /** Called once, before any message is sent. */
   listen(onMessage: (message: In) => void): void;
+  /** Stops the other end from keeping the process alive. Absent in browsers. */
+  unref?(): void;
 }
 
 /** The thread of a renewal worker. */

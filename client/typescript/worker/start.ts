@@ -105,6 +105,10 @@ export class WorkerConnections {
     this.#port.post(command);
   }
 
+  unref(): void {
+    this.#port.unref?.();
+  }
+
   send(id: ConnectionId, frame: string): void {
     this.post({ do: "send", id, frame, nowMs: this.#clock.now() });
   }
@@ -161,6 +165,10 @@ class WorkerTransport implements Transport, Renewer {
 
   close(): void {
     this.#connections.post({ do: "close", id: this.#id });
+  }
+
+  unref(): void {
+    this.#connections.unref();
   }
 
   expect(frame: string): void {

@@ -28,6 +28,7 @@ export function startThread(script: string | URL | undefined): Thread {
       // A worker can exit without an error event, which would leave the client waiting forever.
       worker.on("exit", (code) => onError(new Error(`the worker exited with code ${code}`)));
     },
+    unref: () => worker.unref(),
     end: () => void worker.terminate(),
   };
 }

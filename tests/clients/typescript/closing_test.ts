@@ -3,8 +3,9 @@ import { deepEqual, equal, match, ok, rejects } from "node:assert/strict";
 import { once } from "node:events";
 import { type Client, connect, LockLostError } from "../../../client/mod.ts";
 import { WebLocks } from "../../../client/typescript/web_locks.ts";
+import { startProcess } from "../../support/daemon/command.ts";
 import { startDaemon } from "../../support/daemon/daemon.ts";
-import { eventually } from "../../support/eventually.ts";
+import { eventually, pause, within } from "../../support/eventually.ts";
 
 type Work = (signal: AbortSignal) => Promise<void>;
 
@@ -85,6 +86,32 @@ Deno.test("a body that closes its own client keeps its lock until it has finishe
   await client.closed;
   deepEqual([heldInBody, await heldNames(observer)], [["a"], []]);
 });
+
+for (const liveness of ["event-loop", "process"]) {
+  Deno.test(`[I-24] work that outlasts close() keeps its lock, but not the process (${liveness})`, async () => {
+    await using daemon = await startDaemon();
+    await using observer = await connect(daemon.url);
+    const script = `
+      import { connect } from "${import.meta.resolve("../../../client/mod.ts")}";
+      const client = await connect("${daemon.url}", { liveness: "${liveness}", grace: "3s" });
+      await new Promise((started) => client.request("stuck", () => new Promise(() => started())));
+      const input = Promise.withResolvers();
+      await new Promise((started) => client.lead("slow", { failover: "3s" }, () => (started(), input.promise)));
+      await client.close();
+      console.log("closed");
+      input.resolve(new Response(Deno.stdin.readable).text());`;
+    await using program = startProcess([Deno.execPath(), "eval", script]);
+
+    await eventually("close() returns", () => program.output.includes("closed"), 30_000);
+    await pause(4_000);
+    deepEqual(await heldNames(observer), ["slow", "stuck"]);
+    await program.feed("");
+
+    equal((await within("the program exits", program.status, 5_000)).code, 0);
+    await observer.acquire("slow", { wait: "1s" });
+    match(program.errors, /"slow" was in use, so the lock stays held until the work stops/);
+  });
+}
 
 for (const caller of ["another task", "the body itself"]) {
   Deno.test(`an exit by ${caller} keeps the lock of a running body, whose child may live on`, async () => {
