@@ -17,7 +17,14 @@ import { NO_NAMESPACES } from "../support/faults/net_namespaces.ts";
 import type { ClientUnderTest, Driver, Feature } from "./driver.ts";
 import { FencedCounter } from "./fenced_counter.ts";
 import { SLOW_SCENARIOS } from "./slow_scenarios.ts";
-import { expectLostFirst, Stage, untilWaiting, unusedPorts } from "./stage.ts";
+import {
+  enterEveryForm,
+  expectHeldUntilStopped,
+  expectLostFirst,
+  Stage,
+  untilWaiting,
+  unusedPorts,
+} from "./stage.ts";
 
 interface Conditions {
   readonly needs?: Feature;
@@ -217,6 +224,36 @@ for (const via of [undefined, "once", "lead"]) {
     await rival.acquire("last", PROMPTLY);
     await within("the client closes", closing.succeeds(), 5_000);
   });
+}
+
+for (const how of ["close", "close, then restart", "crash, then close", "cancel"]) {
+  scenario(
+    `[I-24] work that is still stopping keeps its lock (${how})`,
+    { needs: "closing" },
+    async (stage) => {
+      const lifeMs = how.includes("then") ? 6_000 : 3_000;
+      const flags = ["--no-lock-files", `--default-grace=${lifeMs}ms`];
+      const server = await stage.server(unusedPorts(), flags);
+      const driver = await stage.driver([server]);
+      const blocks = await enterEveryForm(driver, lifeMs);
+      const crash = async () => {
+        server.kill("SIGKILL");
+        await server.status;
+      };
+
+      if (how === "crash, then close") await crash();
+      if (how === "cancel") { for (const block of blocks.values()) driver.cancel(block); }
+      else {
+        driver.send("close", {});
+        for (const block of blocks.values()) await block.event("lost");
+      }
+      if (how === "close, then restart") await crash();
+      if (how.includes("then")) await stage.server(server, flags);
+      await sleep(lifeMs + 1_500);
+
+      await expectHeldUntilStopped(driver, stage.rival(server), blocks, lifeMs);
+    },
+  );
 }
 
 scenario("readers share a lock and exclude a writer", { needs: "modes" }, async (stage) => {

@@ -8,7 +8,13 @@ import { deepEqual, equal, ok } from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Client } from "../../client/mod.ts";
 import type { Driver, Feature } from "./driver.ts";
-import { expectLostFirst, type Stage, untilWaiting } from "./stage.ts";
+import {
+  enterEveryForm,
+  expectHeldUntilStopped,
+  expectLostFirst,
+  type Stage,
+  untilWaiting,
+} from "./stage.ts";
 
 interface SlowScenario {
   readonly title: string;
@@ -150,16 +156,37 @@ scenario(
   },
 );
 
-scenario("closing leaves a lock to expire if its work does not stop", "closing", async (stage) => {
-  const { driver, rival } = await stage.start();
-  const block = await driver.enter("a");
-  const startMs = performance.now();
-  await driver.send("close", {}).succeeds();
-  const closeMs = performance.now() - startMs;
-  ok(closeMs > STOP_WORK_MS - 500, `closing took ${closeMs} ms`);
-  ok(block.isLost);
-  await driver.close();
-  await rival.acquire("a", { wait: GRACE_MS + 2_000 });
-  const heldMs = performance.now() - startMs;
-  ok(heldMs > GRACE_MS - 4_000, `the lock was released after only ${heldMs} ms`);
-});
+scenario(
+  "[I-24] work keeps its lock after closing has returned, also through a restart",
+  "closing",
+  async (stage) => {
+    const { driver, rival, server } = await stage.start();
+    const failoverMs = 15_000;
+    const blocks = await enterEveryForm(driver, failoverMs);
+    await driver.send("close", {}).succeeds();
+    server.kill("SIGKILL");
+    await server.status;
+    await stage.server(server);
+    await sleep(failoverMs + 2_000);
+    await expectHeldUntilStopped(driver, rival, blocks, failoverMs);
+    await driver.close();
+  },
+);
+
+scenario(
+  "a process exits although its work does not stop, and the lock expires",
+  "closing",
+  async (stage) => {
+    const { driver, rival } = await stage.start();
+    const block = await driver.enter("a");
+    const startMs = performance.now();
+    await driver.send("close", {}).succeeds();
+    const closeMs = performance.now() - startMs;
+    ok(closeMs > STOP_WORK_MS - 500, `closing took ${closeMs} ms`);
+    ok(block.isLost);
+    await driver.close();
+    await rival.acquire("a", { wait: GRACE_MS + 2_000 });
+    const heldMs = performance.now() - startMs;
+    ok(heldMs > GRACE_MS - 4_000, `the lock was released after only ${heldMs} ms`);
+  },
+);

@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { ok } from "node:assert/strict";
+import { deepEqual, ok } from "node:assert/strict";
 import { type Client, createClient } from "../../client/mod.ts";
 import { testAccessKey, writeAccessKeys } from "../support/daemon/access_keys.ts";
 import { makeCertificates } from "../support/daemon/certificates.ts";
@@ -39,6 +39,31 @@ export async function expectLostFirst(lost: Call, rival: Client, name: string): 
   const { since } = (await rival.who(name)).held[0]!;
   await lost.event("lost");
   ok(lost.lostAtMs! <= since, `the loss was signalled ${lost.lostAtMs! - since} ms after the next grant`);
+}
+
+/** Starts work in every form, and returns it by lock name. Unless renewed, the locks end after `lifeMs`. */
+export async function enterEveryForm(driver: Driver, lifeMs: number): Promise<Map<string, Call>> {
+  return new Map([
+    ["block", await driver.enter("block")],
+    ["ttl", await driver.enter("ttl", { ttlMs: lifeMs })],
+    ["job", await driver.enter("job", { via: "once" })],
+    ["leader", await driver.enter("leader", { via: "lead", failoverMs: lifeMs })],
+  ]);
+}
+
+/** Expects that all `blocks` have their locks, and that each frees its lock sooner than it would expire. */
+export async function expectHeldUntilStopped(
+  driver: Driver,
+  rival: Client,
+  blocks: ReadonlyMap<string, Call>,
+  lifeMs: number,
+): Promise<void> {
+  deepEqual((await rival.query()).held.map(({ name }) => name), [...blocks.keys()].sort());
+  for (const [name, block] of blocks) {
+    const successor = rival.acquire(name, { wait: lifeMs / 2 });
+    driver.proceed(block);
+    await successor;
+  }
 }
 
 /** Disposal stops everything that the stage has started. */

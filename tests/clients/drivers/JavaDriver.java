@@ -138,7 +138,11 @@ public final class JavaDriver {
     switch (request.string("via")) {
       case "once" ->
           client.once(name, JobSchedule.cron("@yearly"), run -> work(request, run.lock()));
-      case "lead" -> client.lead(name, lock -> work(request, lock));
+      case "lead" -> {
+        Duration failover =
+            request.has("failoverMs") ? duration(request, "failoverMs") : Election.DEFAULT_FAILOVER;
+        client.lead(LockRequest.of(name), failover, lock -> work(request, lock));
+      }
       default -> {
         return client.withLock(terms(request), lock -> work(request, lock));
       }

@@ -50,6 +50,7 @@ class Driver:
         self.held = {}
         self.tasks = {}
         self.gates = {}
+        self.cancelled = set()
 
     async def serve(self):
         async with self.client:
@@ -80,6 +81,7 @@ class Driver:
         return {"held": self.held[target].held}
 
     async def cancel(self, id, target):
+        self.cancelled.add(target)
         self.tasks[target].cancel()
 
     async def increment(self, id, name, url):
@@ -102,7 +104,8 @@ class Driver:
             try:
                 await gate.wait()
             finally:
-                if via == "lead":  # A leader's work is cancelled by the loss, and may take time to stop.
+                # Cancelled work may take time to stop. A leader's work is also cancelled by the loss.
+                if via == "lead" or id in self.cancelled:
                     await gate.wait()
             if inner:
                 async with self.client.lock(inner.pop("name"), **inner) as nested:

@@ -73,7 +73,7 @@ const OPERATIONS: Record<string, (request: Request, signal: AbortSignal) => Prom
   async repeat({ name, count }) {
     for (let done = 0; done < count; done++) await client.request(name, () => {});
   },
-  async block({ id, name, mode, slots, via, inner }) {
+  async block({ id, name, mode, slots, ttlMs, failoverMs, via, inner }, signal) {
     let token: number | undefined;
     const work = async (lock: Pick<Lock, "token" | "signal">) => {
       lock.signal.addEventListener("abort", () => print({ id, event: "lost" }));
@@ -83,9 +83,9 @@ const OPERATIONS: Record<string, (request: Request, signal: AbortSignal) => Prom
       const options = { mode: inner.mode, slots: inner.slots, wait: inner.waitMs, maxHold: inner.maxHoldMs };
       token = await client.request(inner.name, options, (lock) => lock.token);
     };
-    if (via === "once") await client.once(name, { schedule: "@yearly" }, work);
-    else if (via === "lead") await client.lead(name, {}, work);
-    else await client.request(name, { mode, slots }, work);
+    if (via === "once") await client.once(name, { schedule: "@yearly", signal }, work);
+    else if (via === "lead") await client.lead(name, { failover: failoverMs, signal }, work);
+    else await client.request(name, { mode, slots, ttl: ttlMs, signal }, work);
     return { token };
   },
   proceed: ({ target }) => gates.get(target)!(),

@@ -167,9 +167,13 @@ func (d *driver) block(ctx context.Context, req request) (resp response, err err
 		job := func(ctx context.Context, run distrilock.JobContext) error { return work(ctx, run.Lock) }
 		_, err = d.client.Once(ctx, req.Name, distrilock.JobSchedule{Schedule: "@yearly"}, job)
 	case "lead":
-		err = d.client.Lead(ctx, req.Name, work)
+		var opts []distrilock.Option
+		if req.FailoverMs != 0 {
+			opts = append(opts, distrilock.WithFailover(millis(req.FailoverMs)))
+		}
+		err = d.client.Lead(ctx, req.Name, work, opts...)
 	default:
-		err = d.client.Do(ctx, req.Name, work, req.options()...)
+		err = d.client.Do(ctx, req.Name, work, append(req.options(), distrilock.WithTTL(millis(req.TTLMs)))...)
 	}
 	return resp, err
 }
