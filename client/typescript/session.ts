@@ -511,7 +511,7 @@ export class Session implements ConnectionListener, LockSession {
     }
     if (this.#timer !== undefined) this.renewer?.keep("session", this.#timer.renewedLifeMs!);
     if (this.#validity !== undefined) this.renewer?.keep("validity", this.#validity.renewedLifeMs!);
-    // The work may have stopped meanwhile. Let the caller of `resume` see its success before the session ends.
+    // The work may have stopped meanwhile. The caller of `resume` must see its success first.
     if (this.#closing !== undefined) this.clock.after(0, () => this.#free([]));
   }
 

@@ -178,7 +178,7 @@ scenario(
   "closing",
   async (stage) => {
     const { driver, rival } = await stage.start();
-    const block = await driver.enter("a");
+    const block = await driver.enter("a", { endless: true });
     const startMs = performance.now();
     await driver.send("close", {}).succeeds();
     const closeMs = performance.now() - startMs;

@@ -55,29 +55,37 @@ Deno.test("[I-12] a thread that blocks for the whole grace period is told why, a
   await opened.client.close();
 });
 
-Deno.test("closing leaves the lock of work that does not stop to expire, and warns", async () => {
-  const opened = await openClient({ grace: GRACE_MS_DEFAULT });
-  const { client, clock, server } = opened;
-  const idle = await grantedLock(opened, "idle");
-  await using busy = await grantedLock(opened, "busy");
-  const warnings: string[] = [];
-  const { emitWarning } = process;
-  using restore = new DisposableStack();
-  restore.defer(() => process.emitWarning = emitWarning);
-  process.emitWarning = (warning) => void warnings.push(String(warning));
+for (const canUnref of [true, false]) {
+  const outcome = canUnref ? "keeps the lock in the background" : "disconnects a transport without unref";
+  Deno.test(`closing waits 10 s for work that does not stop, then warns and ${outcome}`, async () => {
+    const opened = await openClient({ grace: GRACE_MS_DEFAULT });
+    const { client, clock, server } = opened;
+    if (canUnref) Object.assign(server, { unref() {} });
+    const idle = await grantedLock(opened, "idle");
+    await using busy = await grantedLock(opened, "busy");
+    const warnings: string[] = [];
+    const { emitWarning } = process;
+    using restore = new DisposableStack();
+    restore.defer(() => process.emitWarning = emitWarning);
+    process.emitWarning = (warning) => void warnings.push(String(warning));
 
-  const closing = client.close();
-  await clock.advance(9_999);
+    const closing = client.close();
+    equal(server.take("cancel").request, idle.id);
+    equal(await passWithTraffic(opened, 9_900), 3);
+    await clock.advance(99);
 
-  equal(await stateOf(closing), "pending");
-  await clock.advance(1);
-  await closing;
-  ok(server.isClosed);
-  equal(server.take("cancel").request, idle.id);
-  deepEqual(server.received, []);
-  match(warnings.join(), /"busy" was in use/);
-  throws(() => busy.assertHeld(), { name: "LockLostError" });
-});
+    equal(await stateOf(closing), "pending");
+    await clock.advance(1);
+    await closing;
+    equal(server.isClosed, !canUnref);
+    deepEqual(server.received, []);
+    match(warnings.join(), canUnref ? /"busy" was in use.* stays held/ : /"busy" was in use.* after a crash/);
+    throws(() => busy.assertHeld(), { name: "LockLostError" });
+    await rejects(client.who("busy"), { name: "ConnectionError" });
+    await rejects(busy.release(), { name: "LockLostError" });
+    deepEqual(server.received.map(({ op }) => op), canUnref ? ["bye"] : []);
+  });
+}
 
 Deno.test("a body does not start if the client is closed just after the grant", async () => {
   const { client, server } = await openClient({ grace: GRACE_MS_DEFAULT });
