@@ -253,6 +253,26 @@ func TestRestoredAttemptNeedsItsToken(t *testing.T) {
 	}
 }
 
+func TestRetryAfterSurvivesADeadlineThatEndsWithTheWait(t *testing.T) {
+	ctx, c := newClient(t, Config{})
+	lock, err := c.Acquire(ctx, "a", WithAtLeast(time.Minute))
+	wantErr(t, err, nil)
+	wantErr(t, lock.Release(ctx), nil)
+	const wait = 100 * time.Millisecond
+	// On a busy machine, the server's response can be too late for a single attempt.
+	for range 10 {
+		short, cancel := context.WithTimeout(ctx, wait)
+		_, err = c.Acquire(short, "a", WithWait(wait+10*time.Millisecond))
+		cancel()
+		busy := new(Error)
+		if errors.Is(err, context.DeadlineExceeded) && errors.As(err, &busy) && busy.RetryAfter > 30*time.Second {
+			wantErr(t, err, ErrBusy)
+			return
+		}
+	}
+	t.Errorf("got error %#v, want a deadline with RetryAfter", err)
+}
+
 func TestDeadlineNamesTheHolder(t *testing.T) {
 	ctx, c := newClient(t, Config{Name: "biller"})
 	holder, err := c.Acquire(ctx, "b")

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"time"
 )
 
 // The kinds of error, for use with [errors.Is]. Use [errors.As] with an [*Error] for the details.
@@ -60,6 +61,9 @@ type Error struct {
 	Message string `json:"message"`
 	// BlockedBy lists up to 8 conflicting holders and waiters of a busy lock, holders first.
 	BlockedBy []Party `json:"blockedBy"`
+	// RetryAfter is the time after which a retry can succeed, if minimum holds ([WithAtLeast]) are what blocks
+	// the request, and otherwise 0. The server reports it when [WithWait] or [Client.TryAcquire] ends the wait.
+	RetryAfter time.Duration `json:"-"`
 
 	cause   error
 	version int64 // for STALE_VERSION, the lease's current one [P-147]
@@ -113,11 +117,15 @@ func newError(code, format string, args ...any) *Error {
 
 // withCause returns an error that matches both a context's error and the failure that used up its time.
 func withCause(ctxErr, cause error) error {
-	return &Error{
+	e := &Error{
 		Code:    cmp.Or(codeOf(cause), codeUnreachable),
 		Message: ctxErr.Error() + ": " + messageOf(cause),
 		cause:   errors.Join(ctxErr, errors.Unwrap(cause)),
 	}
+	if details := new(Error); errors.As(cause, &details) {
+		e.BlockedBy, e.RetryAfter = details.BlockedBy, details.RetryAfter
+	}
+	return e
 }
 
 // codeOf returns the code of err, or "" if it has none.

@@ -55,7 +55,8 @@ func WithNames(more ...string) Option {
 // WithAny acquires only the first n names to become free. See [WithNames] and [Lock.Grants].
 func WithAny(n int) Option { return func(o *options) { o.Any = &n } }
 
-// WithSlots makes the name a semaphore with 1 to 1,024 slots. Each slot has its own token sequence.
+// WithSlots makes the name a semaphore with 1 to 10,000 slots. The request is granted only if at most n slots
+// are then in use. Each slot has its own token sequence.
 func WithSlots(n int) Option { return func(o *options) { o.Slots = &n } }
 
 // WithTake acquires n slots of a semaphore atomically, instead of one.

@@ -15,6 +15,8 @@ const (
 	missedHeartbeats = 3
 	// minValidityPingInterval limits the pings while a store outage shrinks validFor.
 	minValidityPingInterval = 100 * time.Millisecond
+	// timeoutRace is how long a call outlasts its context's deadline for a TIMEOUT that is due at the same time.
+	timeoutRace = 100 * time.Millisecond
 )
 
 type sessionState int
@@ -221,9 +223,19 @@ func (s *session) roundTrip(ctx context.Context, c *call) (*message, error) {
 	}
 
 	err := contextError(ctx)
+	// If the context and WithWait end together, the server's TIMEOUT is on its way, and only it has RetryAfter.
+	if err == context.DeadlineExceeded && !c.waitUntil.IsZero() && time.Until(c.waitUntil) < timeoutRace/2 {
+		select {
+		case <-c.done:
+		case <-time.After(timeoutRace):
+		}
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.calls[c.ID] == nil { // The response has won the race.
+		if err == context.DeadlineExceeded && codeOf(c.err) == codeTimeout {
+			return nil, withCause(err, c.err)
+		}
 		return c.resp, c.err
 	}
 	delete(s.calls, c.ID)

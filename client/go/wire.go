@@ -161,14 +161,15 @@ type message struct {
 
 type wireError struct {
 	Error
-	Version int64 `json:"version"`
+	Version      int64  `json:"version"`
+	RetryAfterMs millis `json:"retryAfter"`
 }
 
 func (w *wireError) err() error {
 	if w == nil {
 		return nil
 	}
-	w.version = w.Version
+	w.version, w.RetryAfter = w.Version, w.RetryAfterMs.duration()
 	return &w.Error
 }
 

@@ -78,6 +78,17 @@ export class LockError extends Error {
  */
 export class LockBusyError extends LockError {
   override readonly name: string = "LockBusyError";
+  /**
+   * The milliseconds after which a retry can succeed, if minimum holds (`atLeast`) are what blocks the
+   * request. Another client may still be faster.
+   */
+  readonly retryAfter: number | undefined;
+
+  /** @internal */
+  constructor(body: ErrorBody & { readonly cause?: unknown }) {
+    super(body);
+    this.retryAfter = body.retryAfter;
+  }
 }
 
 /** A name or an option is invalid, so retrying cannot help. `code` is `BAD_REQUEST`. */

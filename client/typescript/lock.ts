@@ -35,8 +35,8 @@ export interface AcquireOptions extends LockListeners {
   /** Acquires only this many of the names, whichever are free first. Earlier names are preferred. */
   readonly any?: number | undefined;
   /**
-   * Makes the name a semaphore with this many slots (1 to 1,024). The request competes for slots 0 to
-   * `slots - 1`, whatever number other clients use.
+   * Makes the name a semaphore with this many slots (1 to 10,000). The request is granted only if at most
+   * this many are then in use, whatever number other clients pass.
    * Requires a single name in exclusive mode. See `Lock.slot`.
    */
   readonly slots?: number | undefined;

@@ -65,6 +65,7 @@ export interface Message {
   readonly ran: boolean;
   readonly skipped: string | undefined;
   readonly held: boolean;
+  readonly retryAfterMs?: number;
 }
 
 /** Longer than the clients' own timeouts, so that reaching it means a hang. */

@@ -273,6 +273,38 @@ scenario("a semaphore admits as many holders as it has slots", { needs: "semapho
   await driver.hold("a", options);
 });
 
+for (const [op, needs] of [["acquire", "semaphores"], ["lease", "leases"]] as const) {
+  scenario(`a rate limit says when to retry (${op})`, { needs }, async (stage) => {
+    const { driver, rival } = await stage.start();
+    const request = (name: string, fields: object) =>
+      driver.send(op, { ...op === "lease" ? { name } : { names: [name] }, ttlMs: LONG_TTL_MS, ...fields });
+    const limit = { slots: 2, atLeastMs: 60_000 };
+    for (const _slot of [0, 1]) {
+      const call = request("api", limit);
+      await call.succeeds();
+      await driver.release(call).succeeds();
+    }
+    await rival.acquire("held");
+
+    for (const waitMs of [0, 100]) {
+      const { error, retryAfterMs = 0 } = await request("api", { ...limit, waitMs }).response();
+      equal(error, "busy");
+      ok(retryAfterMs > 30_000 && retryAfterMs <= 61_000, `retryAfter is ${retryAfterMs} ms`);
+      const unknown = await request("held", { waitMs }).response();
+      deepEqual([unknown.error, unknown.retryAfterMs], ["busy", undefined]);
+    }
+  });
+}
+
+scenario("a semaphore can have 10,000 slots", { needs: "semaphores" }, async (stage) => {
+  const { driver, relay } = await stage.startWithRelay();
+  await driver.hold("a", { slots: 10_000 });
+  await driver.acquire("b", { slots: 10_001 }).fails("invalid");
+  // An explicit `take` that equals `slots` would ignore an operator's limit.
+  await driver.hold("c", { slots: 1 });
+  doesNotMatch(relay.sent, /"take"/);
+});
+
 scenario("[I-8] acquires all of several names, or none", { needs: "names" }, async (stage) => {
   const { driver, rival } = await stage.start();
   const names = ["a", "b"];
@@ -432,6 +464,19 @@ scenario("[P-195] explain shows which lock a request is nested in", { needs: "ne
   await unrelated.succeeds();
   await driver.release(unrelated).succeeds();
   await block.succeeds();
+});
+
+scenario("parents that fill a semaphore and wait for children fail, or are reported", {
+  needs: "nesting",
+}, async (stage) => {
+  const { driver, rival } = await stage.start();
+  const options = { slots: 2, inner: { name: "pool", slots: 2 } };
+  const parents = [await driver.enter("pool", options), await driver.enter("pool", options)];
+  for (const parent of parents) driver.proceed(parent);
+  const isReported = async () => Boolean((await rival.administrator.status()).cycles?.length);
+  const haveEnded = () => parents.every(({ isPending }) => !isPending);
+  await eventually("the deadlock is noticed", async () => haveEnded() || await isReported(), 20_000, 100);
+  if (haveEnded()) { for (const parent of parents) await parent.fails("deadlock"); }
 });
 
 // Keeping and losing locks

@@ -20,7 +20,7 @@ from ._connection import (
 )
 from ._errors import (
     ConnectionError, ERROR_CLASSES, LockBusyError, LockError, LockLostError, Message, NoSessionError,
-    invalid, is_interrupt, sentence, session_ended,
+    as_timeout, invalid, is_interrupt, sentence, session_ended,
 )
 from ._held import TrackedLock
 from ._lease import lease_session
@@ -356,7 +356,7 @@ class BaseClient(Generic[LockT]):
                 return taken[-1]
             except LockBusyError as error:
                 if wait and error.code == "BUSY" and not is_interrupt(error):
-                    raise LockBusyError(str(error), "TIMEOUT", blockedBy=error.blocked_by) from error
+                    raise as_timeout(error, str(error)) from error
                 raise
             except LockError as error:
                 if is_interrupt(error):

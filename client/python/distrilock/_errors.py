@@ -4,7 +4,7 @@ from __future__ import annotations
 import builtins
 import contextlib
 import traceback
-from typing import Any, Dict, Iterator, List, Type
+from typing import Any, Dict, Iterator, List, Optional, Type
 
 Message = Dict[str, Any]
 
@@ -22,7 +22,12 @@ class LockError(Exception):
 
 
 class LockBusyError(LockError):
-    """Someone else has the lock, and `wait` was 0 or has expired. See `blocked_by`."""
+    """Someone else has the lock, and `wait` was 0 or has expired. See `blocked_by` and `retry_after`."""
+
+    def __init__(self, message: str, code: str = "INTERNAL", **details: Any) -> None:
+        super().__init__(message, code, **details)
+        # The seconds after which a retry can succeed, if minimum holds (`at_least`) are what blocks the request.
+        self.retry_after: Optional[float] = details["retryAfter"] / 1000 if "retryAfter" in details else None
 
 
 class ConnectionError(LockError, builtins.ConnectionError):
@@ -70,6 +75,13 @@ def invalid(message: str) -> InvalidRequestError:
 
 def from_response(body: Message) -> LockError:
     return ERROR_CLASSES.get(body["code"], LockError)(**body)
+
+
+def as_timeout(error: LockError, message: str) -> LockBusyError:
+    """Returns the error of an expired wait, with the details of the busy `error`."""
+    timeout = LockBusyError(message)
+    vars(timeout).update(vars(error), code="TIMEOUT", _detail=message)
+    return timeout
 
 
 def is_interrupt(error: LockError) -> bool:

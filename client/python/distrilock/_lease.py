@@ -11,7 +11,7 @@ from typing import Any, Callable, Dict, List, NoReturn, Optional, Protocol, Type
 
 from . import _clock as clock
 from ._errors import (
-    ConnectionError, LockBusyError, LockError, LockLostError, Message, NoSessionError, is_interrupt,
+    ConnectionError, LockError, LockLostError, Message, NoSessionError, as_timeout, is_interrupt,
 )
 from ._nesting import guard_wait
 from ._options import Duration, Names, check_options, to_fields, to_names, to_seconds
@@ -210,7 +210,7 @@ def _wait_for_lease(
             if is_interrupt(error):
                 raise
             if wait and sent >= until and error.code == "BUSY":  # The last request of a wait is sent as a try.
-                raise LockBusyError(str(error), "TIMEOUT", blockedBy=error.blocked_by) from error
+                raise as_timeout(error, str(error)) from error
             if error.code == "STALE_TOKEN" and not isinstance(error, LockLostError):  # A later attempt has started.
                 raise LockLostError(str(error), error.code) from None
             if isinstance(error, LockLostError) and (late_grants := late_grants + 1) < LATE_GRANTS_MAX:

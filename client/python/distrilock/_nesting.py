@@ -17,7 +17,7 @@ import weakref
 from typing import Any, Dict, Generic, Iterable, List, Optional, Set, Tuple, Type, TypeVar, cast
 
 from . import _clock as clock
-from ._errors import LockBusyError, LockError, LockLostError, Message, invalid, is_interrupt, sentence
+from ._errors import LockBusyError, LockError, LockLostError, Message, as_timeout, invalid, is_interrupt, sentence
 from ._held import TrackedLock
 from ._lock import BaseLock, Role, context_sections
 from ._options import CALLBACKS
@@ -286,7 +286,7 @@ def _guard_blocked_wait(
         if blocker is None or error.code != "TIMEOUT" or is_interrupt(error):
             raise
         hint = _describe(blocker, lock_class, names, options)
-        raise LockBusyError(f"{sentence(str(error))} {hint}", "TIMEOUT", blockedBy=error.blocked_by) from None
+        raise as_timeout(error, f"{sentence(str(error))} {hint}") from None
 
 
 def _describe(lock: BaseLock, lock_class: Type[BaseLock], names: List[str], options: Message) -> str:

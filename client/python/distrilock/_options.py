@@ -35,7 +35,7 @@ class _LockOptions(TypedDict, total=False):
     an entry here for type checkers and nested blocks, and an entry in `_SECONDS` if it is a duration.
     """
 
-    slots: int  # makes the name a semaphore with this many slots; see `lock.slot`
+    slots: int  # makes the name a semaphore with this many slots (1 to 10,000); see `lock.slot`
     take: int  # number of slots to acquire atomically (default 1)
     any: int  # acquire only this many of the names, whichever are free first
     mode: str  # "exclusive" (default), "shared", "update", or one of NL CR CW PR PW EX

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import contextvars
+import copy
 import datetime
 import os
 import pickle
@@ -12,6 +13,7 @@ from typing import Any, Iterator
 from unittest import mock
 
 import distrilock
+from distrilock._errors import as_timeout
 from test_client import RELAY, SERVERS, TIMEOUT, FakeServer, command, is_free, run, until_waiting
 
 
@@ -130,12 +132,20 @@ class ApiTest(unittest.TestCase):
         leader = threading.Thread(target=lambda: self.client.lead("a", work, failover=2))
         leader.start()
         self.assertTrue(elected.wait(TIMEOUT))
-        with mock.patch("distrilock._clock.STOP_WORK_SECONDS", 0.1), self.assertWarnsRegex(RuntimeWarning, "stays held"):
+        with mock.patch("distrilock._clock.STOP_WORK_SECONDS", 0.1), self.assertWarnsRegex(RuntimeWarning, "stays"):
             self.client.close()
         self.assertRaises(distrilock.LockBusyError, self.other.acquire, "a", wait=3)
         may_stop.set()
         self.other.acquire("a", wait=1)
         leader.join()
+
+    def test_retry_after_survives_pickling_and_copying(self) -> None:
+        self.client.acquire("limited", at_least=60).release()
+        with self.assertRaises(distrilock.LockBusyError) as caught:
+            self.client.acquire("limited", wait=0)
+        error = caught.exception
+        for same in (error, copy.copy(error), pickle.loads(pickle.dumps(error)), as_timeout(error, "Timed out.")):
+            self.assertAlmostEqual(same.retry_after, 45, delta=16)
 
     def test_pickling_says_what_to_pass_instead(self) -> None:
         with self.client.lock("a") as lock, self.client.lease("b", ttl=60) as lease:

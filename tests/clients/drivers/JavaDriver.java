@@ -196,6 +196,7 @@ public final class JavaDriver {
     if (request.has("waitMs")) terms = terms.maxWait(duration(request, "waitMs"));
     if (request.has("ttlMs")) terms = terms.ttl(duration(request, "ttlMs"));
     if (request.has("maxHoldMs")) terms = terms.maxHold(duration(request, "maxHoldMs"));
+    if (request.has("atLeastMs")) terms = terms.atLeast(duration(request, "atLeastMs"));
     if (request.has("priority")) terms = terms.priority((int) request.number("priority"));
     if (request.has("reason")) terms = terms.reason(request.string("reason"));
     if (request.isTrue("onlyNew")) terms = terms.onlyNew();
@@ -220,7 +221,11 @@ public final class JavaDriver {
   }
 
   private static Map<String, ?> describe(Exception error) {
-    return Map.of("error", kindOf(error), "message", error.toString());
+    var fields = Json.object("error", kindOf(error), "message", error.toString());
+    if (error instanceof LockBusyException busy) {
+      busy.retryAfter().ifPresent(time -> fields.put("retryAfterMs", time.toMillis()));
+    }
+    return fields;
   }
 
   private static String kindOf(Exception error) {

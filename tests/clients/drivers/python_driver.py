@@ -2,6 +2,7 @@
 import asyncio
 import json
 import sys
+import threading
 import time
 import urllib.request
 
@@ -26,14 +27,17 @@ def emit_error(id, error):
     kind = next(kind for error_class, kind in ERROR_KINDS.items() if isinstance(error, error_class))
     if getattr(error, "code", None) == "DEADLOCK":
         kind = "deadlock"
-    emit(id, error=kind, message=repr(error))
+    retry_after = getattr(error, "retry_after", None)
+    details = {} if retry_after is None else {"retryAfterMs": retry_after * 1000}
+    emit(id, error=kind, message=repr(error), **details)
 
 
 def to_arguments(fields):
     """Returns a request's fields as keyword arguments, for example `waitMs` as `wait` in seconds."""
     for field in list(fields):
         if field.endswith("Ms"):
-            fields[field.removesuffix("Ms").replace("maxHold", "max_hold")] = fields.pop(field) / 1000
+            option = field.removesuffix("Ms").replace("maxHold", "max_hold").replace("atLeast", "at_least")
+            fields[option] = fields.pop(field) / 1000
     if "onlyNew" in fields:
         fields["only_new"] = fields.pop("onlyNew")
     return fields
@@ -56,7 +60,10 @@ class Driver:
         async with self.client:
             while line := await asyncio.to_thread(sys.stdin.readline):
                 request = json.loads(line, object_hook=to_arguments)
-                self.tasks[request["id"]] = asyncio.create_task(self.respond(**request))
+                if request.pop("endless", False):  # `asyncio.run` cancels the tasks of this thread at the end.
+                    threading.Thread(target=asyncio.run, args=[self.respond(**request)], daemon=True).start()
+                else:
+                    self.tasks[request["id"]] = asyncio.create_task(self.respond(**request))
 
     async def respond(self, id, op, **fields):
         try:

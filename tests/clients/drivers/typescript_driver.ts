@@ -30,6 +30,7 @@ interface Request {
   ttlMs: number;
   waitMs?: number;
   maxHoldMs?: number;
+  atLeastMs?: number;
   priority?: number;
   reason?: string;
   mode?: "shared" | "exclusive";
@@ -54,8 +55,9 @@ const gates = new Map<number, () => void>();
 const pending = new Map<number, AbortController>();
 
 const OPERATIONS: Record<string, (request: Request, signal: AbortSignal) => Promise<object | void> | void> = {
-  async acquire({ id, names, waitMs, ttlMs, maxHoldMs, reason, mode, slots }, signal) {
-    const options = { wait: waitMs, ttl: ttlMs, maxHold: maxHoldMs, reason, mode, slots, signal };
+  async acquire({ id, names, waitMs, ttlMs, maxHoldMs, atLeastMs, reason, mode, slots }, signal) {
+    const times = { wait: waitMs, ttl: ttlMs, maxHold: maxHoldMs, atLeast: atLeastMs };
+    const options = { ...times, reason, mode, slots, signal };
     const lock = await client.acquire(names.length === 1 ? names[0]! : names, options);
     held.set(id, lock);
     lock.signal.addEventListener("abort", () => print({ id, event: "lost" }));
@@ -90,8 +92,9 @@ const OPERATIONS: Record<string, (request: Request, signal: AbortSignal) => Prom
   },
   proceed: ({ target }) => gates.get(target)!(),
   close: () => client.close(),
-  async lease({ id, name, ttlMs, waitMs, key, attempt, onlyNew }, signal) {
-    const lease = await client.lease(name, { ttl: ttlMs, wait: waitMs, key, attempt, onlyNew, signal });
+  async lease({ id, name, ttlMs, waitMs, atLeastMs, slots, key, attempt, onlyNew }, signal) {
+    const times = { ttl: ttlMs, wait: waitMs, atLeast: atLeastMs };
+    const lease = await client.lease(name, { ...times, slots, key, attempt, onlyNew, signal });
     held.set(id, lease);
     return { token: lease.token, key: lease.key, isNew: lease.isNew };
   },
@@ -153,7 +156,8 @@ async function respond(request: Request): Promise<void> {
   try {
     print({ id, ...await OPERATIONS[op]!(request, controller.signal) });
   } catch (error) {
-    print({ id, error: kindOf(error), message: String(error) });
+    const retryAfterMs = error instanceof LockBusyError ? error.retryAfter : undefined;
+    print({ id, error: kindOf(error), message: String(error), retryAfterMs });
   } finally {
     pending.delete(id);
   }

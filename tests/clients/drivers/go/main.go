@@ -19,7 +19,7 @@ import (
 
 type request struct {
 	ID, Target, Slots, TTLMs, FailoverMs int
-	MaxHoldMs, Priority                  int
+	MaxHoldMs, AtLeastMs, Priority       int
 	WaitMs, Attempt                      *int
 	Token                                int64
 	Op, Name, Reason, Mode, Via          string
@@ -42,6 +42,8 @@ type response struct {
 	Ran     *bool  `json:"ran,omitempty"`
 	Skipped string `json:"skipped,omitempty"`
 	Held    *bool  `json:"held,omitempty"`
+
+	RetryAfterMs int64 `json:"retryAfterMs,omitempty"`
 }
 
 type driver struct {
@@ -199,6 +201,9 @@ func (r request) reportLoss(ctx context.Context) {
 
 func (r request) options() []distrilock.Option {
 	opts := []distrilock.Option{distrilock.WithReason(r.Reason), distrilock.WithMaxHold(millis(r.MaxHoldMs))}
+	if r.AtLeastMs != 0 {
+		opts = append(opts, distrilock.WithAtLeast(millis(r.AtLeastMs)))
+	}
 	if r.WaitMs != nil {
 		opts = append(opts, distrilock.WithWait(millis(*r.WaitMs)))
 	}
@@ -271,6 +276,9 @@ func emit(resp response, err error) {
 	resp.AtMs = time.Now().UnixMilli()
 	if err != nil {
 		resp.Error, resp.Message = kindOf(err), err.Error()
+	}
+	if details := new(distrilock.Error); errors.As(err, &details) {
+		resp.RetryAfterMs = details.RetryAfter.Milliseconds()
 	}
 	if err := json.NewEncoder(os.Stdout).Encode(resp); err != nil {
 		log.Fatal(err)

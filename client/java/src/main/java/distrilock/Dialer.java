@@ -142,7 +142,7 @@ final class Dialer {
       }
     }
     String advice = code.equals("UNREACHABLE") ? proxyAdvice(failures.keySet()) : "";
-    return LockException.of(code, message + advice, cause, List.of());
+    return LockException.of(code, message + advice, cause);
   }
 
   /** Explains the likely cause on a network that allows connections only through a proxy. */

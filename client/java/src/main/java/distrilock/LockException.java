@@ -31,17 +31,16 @@ public class LockException extends RuntimeException {
 
   /** Returns an equal error with the caller's stack trace, instead of a background thread's. */
   LockException copy() {
-    List<Party> blockedBy = this instanceof LockBusyException busy ? busy.blockedBy() : List.of();
-    return of(code, getMessage(), getCause(), blockedBy);
+    return of(code, getMessage(), getCause());
   }
 
   static LockException of(String code, String message) {
-    return of(code, message, null, List.of());
+    return of(code, message, null);
   }
 
-  static LockException of(String code, String message, Throwable cause, List<Party> blockedBy) {
+  static LockException of(String code, String message, Throwable cause) {
     return switch (code) {
-      case "BUSY", "TIMEOUT" -> new LockBusyException(code, message, blockedBy);
+      case "BUSY", "TIMEOUT" -> new LockBusyException(code, message, List.of());
       case "NOT_HELD", "STALE_TOKEN" -> new LockLostException(code, message, cause);
       case "BAD_REQUEST" -> new InvalidRequestException(message, cause);
       case "DEADLOCK" -> new DeadlockException(message, cause);

@@ -74,7 +74,10 @@ public final class LockRequest {
     return with("atLeast", Moment.toMs("atLeast", atLeast));
   }
 
-  /** Makes the name a semaphore with 1 to 1,024 slots. Each slot has its own token sequence. */
+  /**
+   * Makes the name a semaphore with 1 to 10,000 slots. The request is granted only if at most that
+   * many are then in use. Each slot has its own token sequence.
+   */
   public LockRequest slots(int slots) {
     return with("slots", slots);
   }

@@ -41,8 +41,13 @@ record Message(Map<?, ?> fields) {
       return null;
     }
     Message error = object("error");
-    List<Party> blockedBy = error.objects("blockedBy", Message::toParty);
-    return LockException.of(error.string("code"), error.string("message"), null, blockedBy);
+    String code = error.string("code");
+    if (code.equals("BUSY") || code.equals("TIMEOUT")) {
+      List<Party> blockedBy = error.objects("blockedBy", Message::toParty);
+      long retryAfterMs = error.number("retryAfter");
+      return new LockBusyException(code, error.string("message"), blockedBy, retryAfterMs);
+    }
+    return LockException.of(code, error.string("message"));
   }
 
   Party toParty() {
