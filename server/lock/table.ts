@@ -247,6 +247,7 @@ export class LockTable {
 
   /** Describes the cycles that have lasted, and are probably deadlocks [P-196]. */
   lastingCycles(now: number): WaitCycle[] {
+    if (this.nestedWaits.size === 0 && this.#ownedWaitCount === 0) return [];
     return this.nestedWaits.lastingCycles(this.resources.awaitedSemaphores(), now).map((steps) => {
       return { waiters: describeCycle(steps.slice(0, CYCLE_PARTIES_MAX), this.#epochMs()) };
     });

@@ -12,11 +12,11 @@ import type { Store } from "../store/store.ts";
 import type { Session } from "./session.ts";
 
 /** A client with a grace period pings at least every 3 s [P-17]. Other clients respond to our ping. */
-export const SILENCE_MS = 5_000;
+const SILENCE_MS = 5_000;
 /** How long an absent waiter holds up its queues. An ordinary reconnect takes less. */
-export const HOLD_UP_MS = 5_000;
+const HOLD_UP_MS = 5_000;
 /** The same after a takeover or an outage, when clients are backing off, and all of them resume at once. */
-export const HOLD_UP_AFTER_OUTAGE_MS = 10_000;
+const HOLD_UP_AFTER_OUTAGE_MS = 10_000;
 const CHECK_INTERVAL_MS = 500;
 /** A check that is this late shows that the daemon was not running, so resumes may be waiting unread. */
 const SUSPENDED_MS = 1_000;
@@ -31,8 +31,6 @@ export class AbsentWaiters {
   readonly #timers: Timers;
   /** The sessions that may have waits in a queue, and when those are passed. Infinity while present. */
   readonly #passAtMs = new Map<Session, number>();
-  /** Nobody is passed before this time, because clients have had no chance to resume. */
-  #notBeforeMs = -Infinity;
   readonly #task: Task = { dueMs: Infinity, heapIndex: -1, run: (now) => this.#check(now) };
 
   constructor({ store, timers }: AbsentWaitersOptions) {
@@ -60,9 +58,11 @@ export class AbsentWaiters {
     this.#store.table.resumeWaits(session.locks, now);
   }
 
-  /** Notes that clients could not resume their sessions until now. */
+  /** Gives the absent clients more time, because they could not resume their sessions until now. */
   onOutageOver(now: number): void {
-    this.#notBeforeMs = now + HOLD_UP_AFTER_OUTAGE_MS;
+    for (const [session, passAtMs] of this.#passAtMs) {
+      if (passAtMs < Infinity) this.#passAtMs.set(session, now + HOLD_UP_AFTER_OUTAGE_MS);
+    }
   }
 
   /** Stops watching a session. */
@@ -82,7 +82,7 @@ export class AbsentWaiters {
     for (const [session, passAtMs] of this.#passAtMs) {
       if (session.locks.waiterCount === 0) this.forget(session);
       else if (passAtMs === Infinity) this.#checkSilence(session, now);
-      else if (now >= Math.max(passAtMs, this.#notBeforeMs)) {
+      else if (now >= passAtMs) {
         this.forget(session);
         this.#store.table.passWaits(session.locks, now);
       }

@@ -182,3 +182,15 @@ Deno.test("lead --priority makes a host the next leader", async () => {
   await within("the preferred host has led and exited", preferred.status);
   equal(preferred.output, "leading\n");
 });
+
+Deno.test("the commands for an incident lower, pause and clear a limit", async () => {
+  await using scene = await setUp();
+  const [recipe = ""] = commandsOf("guides/limits", "During an incident");
+  const limits = [];
+  for (const line of recipe.split("\n").filter(Boolean)) {
+    await using command = scene.start(["sh", "-c", line]);
+    equal((await command.status).code, 0);
+    limits.push((await scene.rival.who("api")).limit);
+  }
+  deepEqual(limits, [3, 0, undefined]);
+});

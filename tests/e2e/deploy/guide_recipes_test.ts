@@ -189,3 +189,52 @@ Deno.test({ ...requirement, ignore: requirement.ignore || !hasClients }, async (
     match(await outputOf(["sh", "-ec", script, path, ROOT, PACKING_DENO], environment), /^working/);
   }
 });
+
+/** Returns the TypeScript example of a section of the guide to limits, as a function of `parameters`. */
+function limitsRecipe(heading: string, ...parameters: string[]): (...values: unknown[]) => Promise<void> {
+  const text = codeBlocks(sectionOf("guides/limits", heading), "ts")[0]!.text.replace(/^import .*/, "");
+  return new Function(...parameters, `return (async () => { ${text} })()`) as never;
+}
+
+Deno.test("with the guide's recipe, a large tenant's backlog does not delay a small tenant (L8)", async () => {
+  await using daemon = await startDaemon();
+  await using client = await connect(daemon.url);
+  const recipe = limitsRecipe("Limit each tenant and the total", "client", "tenant", "runExport");
+  const [running, started]: string[][] = [[], []];
+  let runningMax = 0;
+  const runExport = async (tenant: string) => {
+    started!.push(tenant);
+    runningMax = Math.max(runningMax, running!.push(tenant));
+    ok(running!.filter((other) => other === tenant).length <= 2);
+    await new Promise((resolve) => setTimeout(resolve, 20));
+    running!.splice(running!.indexOf(tenant), 1);
+  };
+  // Together, the large tenants want more than the ten shared slots.
+  const backlog = Array.from({ length: 600 }, (_, task) => recipe(client, `large${task % 6}`, runExport));
+  await eventually("the backlog is moving", () => started!.length >= 20);
+  const startedBefore = started!.length;
+  await recipe(client, "small", runExport);
+  const waitedFor = started!.indexOf("small") - startedBefore;
+  ok(waitedFor <= 24, `${waitedFor} tasks started first`);
+  await Promise.all(backlog);
+  equal(runningMax, 10);
+});
+
+Deno.test("[P-208] with the guide's recipe, a refused task is scheduled for the end of the window (L4)", async () => {
+  await using daemon = await startDaemon();
+  await using client = await connect(daemon.url);
+  const recipe = limitsRecipe(
+    "Retry later instead of waiting",
+    "client",
+    "LockBusyError",
+    "callPartner",
+    "retryIn",
+  );
+  let calls = 0;
+  const delays: number[] = [];
+  for (let task = 0; task < 30; task++) {
+    await recipe(client, LockBusyError, () => calls++, (ms: number) => delays.push(ms));
+  }
+  deepEqual([calls, delays.length], [20, 10]);
+  ok(delays.every((ms) => ms > 50_000 && ms <= 65_000), `${delays}`);
+});
