@@ -59,7 +59,7 @@ export class HealthPanel {
       replaceAll(this.#section, sectionOf(health, this.#error));
       this.#headline.classList.toggle("urgent", health.state === "degraded");
       replaceAll(this.#headline, [
-        element("h2", {}, health.state === "degraded" ? verdictOf(health) : "Maintenance is due"),
+        element("h2", {}, health.state === "degraded" ? verdictOf(health) : "The server needs attention"),
         element("ul", { class: "culprit" }, ...findings.map((finding) => element("li", {}, finding))),
       ]);
     }
