@@ -7,6 +7,7 @@
 /** @import { HistoryPage, SessionState, NameReport, TopPage } from "../../client/protocol/messages.ts" */
 /** @import { HistoryOverview } from "../../client/protocol/messages.ts" */
 /** @import { NamePage, NameQuery } from "./board.js" */
+import { HOLDERS_MAX } from "./board.js";
 
 /** @typedef {Readonly<{ locks: number, waiters: number, grants: number }>} StatisticsSample */
 /**
@@ -117,6 +118,32 @@ export class Api {
    */
   async who(name) {
     return await this.#request("v1/who", { query: { name } });
+  }
+
+  /**
+   * Like {@link who}, but returns only the totals and the first few holders and waiters of a semaphore with
+   * more than {@link HOLDERS_MAX} holders. All of them can take megabytes, which is too much to poll.
+   *
+   * @param {string} name
+   * @returns {ReturnType<Api["who"]>}
+   */
+  async whoBounded(name) {
+    const { names: [state] } = await this.names({ prefix: name, after: "", limit: 1 });
+    const isLarge = state?.name === name && state.slots !== undefined && state.heldCount > HOLDERS_MAX;
+    return isLarge ? { ...state, external: null, free: false } : await this.who(name);
+  }
+
+  /**
+   * @param {string} name
+   * @param {number} limit
+   */
+  async setLimit(name, limit) {
+    await this.#request("v1/limit", { method: "PUT", body: { name, limit } });
+  }
+
+  /** @param {string} name */
+  async clearLimit(name) {
+    await this.#request("v1/limit", { method: "DELETE", query: { name } });
   }
 
   /**
@@ -246,15 +273,18 @@ export class Api {
 
   /**
    * @param {string} path
-   * @param {{ readonly query?: Readonly<Record<string, string | number>>, readonly body?: object }} [options]
+   * @param {object} [options]
+   * @param {Readonly<Record<string, string | number>>} [options.query]
+   * @param {object} [options.body]
+   * @param {string} [options.method]
    */
-  async #request(path, { query = {}, body } = {}) {
+  async #request(path, { query = {}, body, method = body ? "POST" : "GET" } = {}) {
     const signal = AbortSignal.any([AbortSignal.timeout(REQUEST_TIMEOUT_MS), this.#inFlight.signal]);
-    const posting = body && { method: "POST", body: JSON.stringify(body) };
     const headers = { accept: "application/json", ...(body ? { "content-type": "application/json" } : {}) };
     const sentMs = Date.now();
     const { response, receivedMs } = await this.#fetch(this.#url(path, query), {
-      ...posting,
+      method,
+      body: body ? JSON.stringify(body) : null,
       headers,
       signal,
     });

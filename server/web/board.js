@@ -1,6 +1,6 @@
 /**
- * The web UI's model of all locked names with their holders and waiters, loaded from list responses and
- * updated by events. {@link findBlockers} works out who blocks whom. Pure.
+ * The web UI's model of all locked or limited names with their holders and waiters, loaded from list
+ * responses and updated by events. {@link findBlockers} works out who blocks whom. Pure.
  *
  * A list response includes only four holders and four waiters per name, plus the totals. Events cannot be
  * applied reliably to such a truncated entry, so it is marked stale and fetched again, see
@@ -20,9 +20,12 @@ import { isStandby } from "./format.js";
  * @property {number} heldCount
  * @property {number} waitingCount
  * @property {number | undefined} [slots] The number of slots, if the name is a semaphore.
+ * @property {Limit | undefined} [limit]
+ * @property {number} [slotGrantedMs] When a slot was last granted, according to the events.
  * @property {NameReport["external"]} [external] See {@link NameReport}. Not included in list responses.
  * @property {NameReport["paths"]} [paths]
  */
+/** @typedef {{ readonly slots: number, readonly at: number, readonly by: string }} Limit */
 /**
  * @typedef {object} BoardEvent
  * @property {EventName} event
@@ -32,6 +35,9 @@ import { isStandby } from "./format.js";
  */
 /** @typedef {{ readonly prefix: string, readonly after: string, readonly limit: number }} NameQuery */
 /** @typedef {{ readonly names: readonly NameState[], readonly next: string | null }} NamePage */
+
+/** The most holders that the web UI loads for one name. `who` returns more only for a semaphore. */
+export const HOLDERS_MAX = 1_024;
 
 export class Board {
   /** @type {Map<string, Entry>} */
@@ -55,14 +61,20 @@ export class Board {
     return this.#entries.size;
   }
 
+  /** The number of names that an operator has paused. */
+  get pausedCount() {
+    return [...this.#entries.values()].filter(({ limit }) => limit?.slots === 0).length;
+  }
+
   /** The names, sorted by code unit, as the daemon sorts them. @returns {readonly string[]} */
   get names() {
     return this.#sorted ??= [...this.#entries.keys()].sort();
   }
 
   /**
-   * Returns the entries that have waiters, counting pending conversions but not standbys. The daemon does not
-   * report when a conversion started, so its wait is measured from the first call that sees it.
+   * Returns the entries that have waiters, counting pending conversions but not standbys or disconnected
+   * waiters. The daemon does not report when a conversion started, so its wait is measured from the first
+   * call that sees it.
    *
    * @param {number} now
    * @returns {readonly Readonly<Entry>[]}
@@ -80,7 +92,9 @@ export class Board {
         return { ...party, since };
       });
       const { waiting, count } = contendersOf(entry);
-      return { ...entry, waiting: [...conversions, ...waiting], waitingCount: count + conversions.length };
+      // A disconnected waiter stays queued even if the name is free [P-206], so nobody blocks it.
+      const listed = [...conversions, ...waiting.filter((party) => !isDetached(party))];
+      return { ...entry, waiting: listed, waitingCount: listed.length + count - waiting.length };
     });
   }
 
@@ -104,11 +118,13 @@ export class Board {
   }
 
   /**
-   * Stores a name's state as reported by the daemon. A name with no holders or waiters is removed.
+   * Stores a name's state as reported by the daemon. A name with no holders, waiters or limit is removed.
    *
    * @param {NameState & Partial<NameReport>} state
    */
-  put({ name, held, waiting, heldCount, waitingCount, slots, external, paths }) {
+  put(state) {
+    const { name, held, waiting, heldCount, waitingCount, slots, external, paths } = state;
+    const { limit, limitedAt: at = 0, limitedBy: by = "" } = state;
     const entry = this.#entry(name);
     this.#count(entry, -1);
     entry.held = [...held];
@@ -116,6 +132,7 @@ export class Board {
     entry.heldCount = heldCount;
     entry.waitingCount = waitingCount;
     entry.slots = slots;
+    entry.limit = limit === undefined ? undefined : { slots: limit, at, by };
     if (external !== undefined) Object.assign(entry, { external, paths });
     this.#count(entry, 1);
     this.#stale.delete(name);
@@ -157,7 +174,10 @@ export class Board {
   apply({ event, name, party }) {
     const entry = this.#entry(name);
     // Semaphores are refetched too, because events do not include the number of slots affected.
-    if (isTruncated(entry) || entry.slots || party.slot !== undefined) this.#stale.add(name);
+    if (isTruncated(entry) || entry.slots || entry.limit || party.slot !== undefined) this.#stale.add(name);
+    if (event === "granted" && party.slot !== undefined) entry.slotGrantedMs = party.since;
+    // A large semaphore lists few of its holders, so its grants would be counted, but not its releases.
+    if (entry.heldCount > HOLDERS_MAX && (entry.slots || party.slot !== undefined)) return;
     this.#count(entry, -1);
     if (event === "waiting" && party.convertingTo === undefined) add(entry, "waiting", party);
     else if (event === "granted" || event === "converted" || event === "waiting") {
@@ -174,12 +194,14 @@ export class Board {
 
   /**
    * Marks names as stale when a detached holder's grace period has expired. No event reports the expiry of a
-   * lock whose daemon has exited. `now` is by the daemon's clock.
+   * lock whose daemon has exited. Nor does one report that a disconnected waiter has resumed, so its name is
+   * always stale. `now` is by the daemon's clock.
    *
    * @param {number} now
    */
   markExpiredStale(now) {
-    for (const { name, held } of this.#entries.values()) {
+    for (const { name, held, waiting } of this.#entries.values()) {
+      if (waiting.some(isDetached)) this.#stale.add(name);
       if (held.some(({ detachedUntil = Infinity }) => detachedUntil < now)) this.#stale.add(name);
     }
   }
@@ -250,12 +272,12 @@ export class Board {
   }
 
   /** @param {Entry} entry */
-  #settle({ name, held, heldCount, waitingCount }) {
+  #settle({ name, held, heldCount, waitingCount, limit }) {
     this.version++;
     const isConverting = held.some(({ convertingTo }) => convertingTo !== undefined);
     if (waitingCount > 0 || isConverting) this.#contended.add(name);
     else this.#contended.delete(name);
-    if (heldCount > 0 || waitingCount > 0) return;
+    if (heldCount > 0 || waitingCount > 0 || limit) return;
     this.#entries.delete(name);
     this.#stale.delete(name);
     this.#sorted = undefined;
@@ -272,6 +294,19 @@ export function contendersOf(entry) {
   return { waiting, count: waiting.length + entry.waitingCount - entry.waiting.length };
 }
 
+/**
+ * Returns the operator's limit if a waiter cannot be granted until it changes, whatever the holders do. A
+ * request for all of several slots ignores the limit [P-207], and so does an ordinary lock.
+ *
+ * @param {Readonly<Entry>} entry
+ * @param {Party} waiter
+ */
+export function limitExceededBy({ limit, slots, held: [holder] }, { take = 0 }) {
+  const isOrdinaryLock = holder !== undefined && holder.slot === undefined;
+  const takesAllSlots = take > 1 && take === slots;
+  return limit && take > limit.slots && !takesAllSlots && !isOrdinaryLock ? limit : undefined;
+}
+
 /** @param {Pick<Party, "session" | "request">} party */
 function idOf({ session, request }) {
   return `${session} ${request}`;
@@ -284,7 +319,12 @@ function sameAs({ session, request }) {
 
 /** @param {Entry} entry */
 function hasDetached({ held }) {
-  return held.some(({ detachedUntil }) => detachedUntil !== undefined);
+  return held.some(isDetached);
+}
+
+/** @param {Party} party */
+function isDetached({ detachedUntil }) {
+  return detachedUntil !== undefined;
 }
 
 /** @param {Entry | NameState} entry */
@@ -373,7 +413,9 @@ const FOLLOWED_MAX = 8;
  */
 /**
  * @typedef {object} Blocker
- * @property {Party | undefined} holder Undefined for an unidentified external process.
+ * @property {Party | undefined} holder Undefined for an unidentified external process, or if only `limit`
+ *   is in the way.
+ * @property {Limit | undefined} limit The limit that lowers the size of the only name in `names`.
  * @property {readonly string[]} names The held names that block others.
  * @property {readonly Party[]} cycle The members of the deadlock cycle, if there is one.
  * @property {readonly Queue[]} queues
@@ -396,6 +438,7 @@ const FOLLOWED_MAX = 8;
  * @property {Party | undefined} party
  * @property {string} name The name that `party` holds or requested. Path locks can block other names.
  * @property {Wait | undefined} [to] The request that `party` is itself waiting on.
+ * @property {Limit} [limit] Set instead of `party` if the request exceeds this limit.
  * @property {boolean} [isQueued] Whether `party` is only ahead in the queue, and not a holder.
  */
 
@@ -409,14 +452,14 @@ const FOLLOWED_MAX = 8;
  * @returns {Blocker[]}
  */
 export function findBlockers(board, now) {
-  const stuck = board.contended(now).filter((entry) => movedMsOf(entry) <= now - STUCK_MS);
+  const stuck = board.contended(now).flatMap((entry) => stuckPartOf(entry, now));
   const waits = waitGraph(board, stuck);
   const blamed = blame(waits);
   const edges = waits.flatMap((wait) => blamed.get(wait) ?? []);
   const behind = Map.groupBy(edges, ({ to }) => to);
   const byHolder = Map.groupBy(
     behind.get(undefined) ?? [],
-    ({ party, name }) => party ? ownerKey(party) : name,
+    ({ party, name, limit }) => party ? ownerKey(party) : JSON.stringify([name, limit]),
   );
   const blockers = [...byHolder.values()].map((directEdges) => blockerOf(directEdges, behind, []));
   const seen = new Set();
@@ -441,6 +484,24 @@ export function findBlockers(board, now) {
 }
 
 /**
+ * Returns the entry with only its stuck waiters, or nothing if it has none. A waiter that exceeds a limit is
+ * stuck at once, because only an operator can help it.
+ *
+ * @param {Readonly<Entry>} entry
+ * @param {number} now
+ * @returns {Readonly<Entry>[]}
+ */
+function stuckPartOf(entry, now) {
+  const { exceeding = [], others = [] } = Object.groupBy(
+    entry.waiting,
+    (party) => limitExceededBy(entry, party) ? "exceeding" : "others",
+  );
+  if (movedMsOf({ ...entry, waiting: others }) <= now - STUCK_MS) return [entry];
+  if (exceeding.length === 0) return [];
+  return [others.length === 0 ? entry : { ...entry, waiting: exceeding, waitingCount: exceeding.length }];
+}
+
+/**
  * Returns when a name's queue last moved: when its oldest waiter arrived, or a lock that blocks this waiter
  * was granted. A long wait behind a series of short holds is ordinary queueing, and has no holder to blame.
  *
@@ -451,7 +512,8 @@ function movedMsOf(entry) {
   const oldest = entry.waiting.find(({ since }) => since === oldestMs);
   const requested = oldest?.convertingTo ?? oldest?.mode ?? "NL";
   const grantTimes = entry.held.filter(({ mode }) => conflicts(requested, mode)).map(({ since }) => since);
-  return Math.max(oldestMs, ...grantTimes);
+  // A large semaphore lists only a few holders, which may all be old.
+  return Math.max(oldestMs, entry.slotGrantedMs ?? 0, ...grantTimes);
 }
 
 /**
@@ -470,7 +532,7 @@ function waitGraph(board, stuck) {
     )
     .map(({ entry, party }) => {
       const wait = waits.get(idOf(party)) ?? { party, entry, choices: 0, edges: [], unknown: 0 };
-      wait.choices += entry.slots ?? 1;
+      wait.choices += loweringLimitOf(entry)?.slots ?? entry.slots ?? 1;
       waits.set(idOf(party), wait);
       if (party === entry.waiting.at(-1)) wait.unknown += entry.waitingCount - entry.waiting.length;
       return { entry, party, wait };
@@ -490,15 +552,20 @@ function waitGraph(board, stuck) {
     }
   };
   const hasPaths = waiters.some(({ party }) => party.path !== undefined);
-  for (const { name, held } of hasPaths ? board.names.flatMap((name) => board.get(name) ?? []) : stuck) {
-    for (const party of held) {
-      addOccupant(
-        { name, party, to: waits.get(idOf(party)) ?? waitOf(party, waitsByOwner.get(ownerKey(party))) },
-        party.mode,
-      );
+  for (const entry of hasPaths ? board.names.flatMap((name) => board.get(name) ?? []) : stuck) {
+    // An unlisted holder may free a slot, so the waits of the listed holders prove no deadlock.
+    const hasUnlistedSlots = entry.slots !== undefined && entry.heldCount > entry.held.length;
+    for (const party of entry.held) {
+      const to = waits.get(idOf(party)) ?? waitOf(party, waitsByOwner.get(ownerKey(party)));
+      addOccupant({ name: entry.name, party, to: hasUnlistedSlots ? undefined : to }, party.mode);
     }
   }
   for (const { entry, party, wait } of waiters) {
+    const limit = limitExceededBy(entry, party);
+    if (limit) {
+      wait.edges.push({ from: wait, requested: entry, name: entry.name, party: undefined, limit });
+      continue;
+    }
     const mode = party.convertingTo ?? party.mode;
     const conflicting = namesOccupied(entry.name, party, mode)
       .flatMap(([name, mode]) =>
@@ -629,7 +696,18 @@ function blockerOf(directEdges, behind, cycle) {
     });
   const queues = queuesOf(directEdges);
   const names = [...new Set(directEdges.map(({ name }) => name))];
-  return { holder: directEdges[0]?.party, names, cycle, queues, count, oldestMs };
+  const [first] = directEdges;
+  const limit = first && names.length === 1 ? first.limit ?? loweringLimitOf(first.requested) : undefined;
+  return { holder: first?.party, limit, names, cycle, queues, count, oldestMs };
+}
+
+/**
+ * Returns a semaphore's limit if it is below the size, and leaves room for holders.
+ *
+ * @param {Readonly<Entry>} entry
+ */
+export function loweringLimitOf({ limit, slots = 0 }) {
+  return limit && limit.slots > 0 && limit.slots < slots ? limit : undefined;
 }
 
 /** @param {Readonly<Entry>} entry */

@@ -17,6 +17,7 @@
 /** @import { Api } from "./api.js" */
 /** @import { Board, BoardEvent } from "./board.js" */
 import { ApiError } from "./api.js";
+import { HOLDERS_MAX } from "./board.js";
 
 /** The maximum number of names to load. The rest are reachable by prefix search. */
 const NAMES_MAX = 20_000;
@@ -142,8 +143,9 @@ export class Follower {
   /** @param {string} name */
   async #refetch(name) {
     const { api, board } = this.#options;
+    const isLarge = (board.get(name)?.heldCount ?? 0) > HOLDERS_MAX;
     try {
-      await this.#snapshot(() => api.who(name), (state) => board.put(state));
+      await this.#snapshot(() => isLarge ? api.whoBounded(name) : api.who(name), (state) => board.put(state));
     } catch (error) {
       // Permission to read this name was revoked.
       if (error instanceof ApiError && error.status === 403) return board.drop(name);

@@ -152,6 +152,15 @@ export function expiryOf({ expires = Infinity, atMaxHold, detachedUntil }) {
 }
 
 /**
+ * Describes an operator's limit: `limited to 3`, or `paused`.
+ *
+ * @param {number} limit
+ */
+export function limitText(limit) {
+  return limit === 0 ? "paused" : `limited to ${formatCount(limit)}`;
+}
+
+/**
  * Formats a lock's mode, including the target of a pending conversion.
  *
  * @param {Pick<Party, "mode" | "convertingTo">} party

@@ -16,6 +16,7 @@ import {
   dateAndTime,
   elapsed,
   isFailure,
+  isLimitChange,
   isLoss,
   outcomeText,
   timeSeenFrom,
@@ -176,13 +177,13 @@ export class HistoryView {
       ]);
       const overview = fitted?.overview;
       if (load !== this.#loads) return;
-      // Failures must not drop out of view when there are too many entries.
-      const failures = page.more || notable ? notablePage.entries.filter(isFailure) : [];
-      const others = failures.length > 0 ? page.entries.filter((entry) => !isFailure(entry)) : page.entries;
-      const listed = [...others, ...failures.toSorted((a, b) => severityOf(a) - severityOf(b))];
+      // Failures and changes of limits must not drop out of view when there are too many entries.
+      const leading = page.more || notable ? notablePage.entries.filter(isLeading) : [];
+      const others = leading.length > 0 ? page.entries.filter((entry) => !isLeading(entry)) : page.entries;
+      const listed = [...others, ...leading.toSorted((a, b) => severityOf(a) - severityOf(b))];
       const drawn = { ...page, entries: listed.toSorted((a, b) => a.requested - b.requested) };
       this.#showChart(drawn, overview, fitted?.range ?? (isRelative ? fitRange(range, drawn) : range));
-      this.#showTables({ ...page, entries: listed }, top, selection, failures.length > 0);
+      this.#showTables({ ...page, entries: listed }, top, selection, orderText(leading));
       // On a phone, the tables would be many times as long as the overview.
       const isCompact = overview !== undefined && matchMedia(PHONE).matches;
       byId("top-card", HTMLDetailsElement).open = !isCompact;
@@ -294,9 +295,9 @@ export class HistoryView {
    * @param {HistoryPage} page Its last entry is listed first.
    * @param {TopPage} top
    * @param {Selection} selection
-   * @param {boolean} hasFailuresFirst
+   * @param {string} order See {@link orderText}.
    */
-  #showTables({ entries, more }, top, selection, hasFailuresFirst) {
+  #showTables({ entries, more }, top, selection, order) {
     byId("top-card", HTMLElement).hidden = isFiltered(selection);
     byId("top-rows", HTMLElement).replaceChildren();
     appendRows("top-rows", top.names.map(topRow));
@@ -306,7 +307,7 @@ export class HistoryView {
     const count = `${formatCount(entries.length)}${more ? "+" : ""}`;
     setText(
       byId("entry-count", HTMLElement),
-      [count, holders.size > 0 ? "holders first" : hasFailuresFirst && "failures first"].filter(Boolean).join(
+      [count, holders.size > 0 ? "holders first" : order].filter(Boolean).join(
         ", ",
       ),
     );
@@ -365,11 +366,32 @@ function notesOn({ entries, more }, overview, selection) {
 }
 
 /**
- * Rates a failure: a loss is highest, then a job's failed run, then a failed wait or an interrupted hold.
+ * Whether an entry is listed first if there are too many.
+ *
+ * @param {HistoryEntry} entry
+ */
+function isLeading(entry) {
+  return isFailure(entry) || isLimitChange(entry);
+}
+
+/**
+ * Says which entries are listed first, or returns "" for none.
+ *
+ * @param {readonly HistoryEntry[]} leading
+ */
+function orderText(leading) {
+  const kinds = [leading.some(isLimitChange) && "limits", leading.some(isFailure) && "failures"];
+  return leading.length === 0 ? "" : `${kinds.filter(Boolean).join(" and ")} first`;
+}
+
+/**
+ * Rates a leading entry. The change of a limit is highest, because it can explain the failures. Then come a
+ * loss, a job's failed run, and last a failed wait or an interrupted hold.
  *
  * @param {HistoryEntry} entry
  */
 function severityOf(entry) {
+  if (isLimitChange(entry)) return 3;
   if (isLoss(entry)) return 2;
   return entry.granted !== undefined && ["failed", "timed-out"].includes(entry.outcome) ? 1 : 0;
 }
@@ -515,6 +537,7 @@ function entryRow(entry, untilMs) {
     ? ["waiting at that time", `granted ${timeSeenFrom(granted, requested)}, ${outcomeText(entry)} ${end}`]
     : [outcomeText(entry), end];
   const hint = (/** @type {string | undefined} */ text) => element("bdi", { class: "hint" }, text);
+  const who = isLimitChange(entry) ? "operator" : nameOf(entry);
   const [date, time] = dateAndTime(requested).split(" ");
   const kind = [mode !== "EX" && mode, slot !== undefined && `slot ${slot}`, entry.tree && "tree"].filter(
     Boolean,
@@ -524,7 +547,7 @@ function entryRow(entry, untilMs) {
     {},
     element("td", { class: "time" }, time, hint(date)),
     nameCell(name, escapeName(name), kindText(entry)),
-    element("td", {}, element("bdi", { class: "who" }, nameOf(entry)), hint(locationOf(entry))),
+    element("td", {}, element("bdi", { class: "who" }, who), hint(locationOf(entry))),
     element("td", { class: "text" }, reason),
     element("td", { class: "text" }, waitText(entry)),
     element(

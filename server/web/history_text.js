@@ -5,7 +5,7 @@
  */
 /** @import { HISTORY_OUTCOMES } from "../../client/protocol/history.ts" */
 /** @import { HistoryEntry } from "../../client/protocol/messages.ts" */
-import { clockTime, duration, isStandby, kindText, nameAndHostOf } from "./format.js";
+import { clockTime, duration, isStandby, kindText, limitText, nameAndHostOf } from "./format.js";
 
 /** The type keeps these texts equal to the CLI's. @type {typeof HISTORY_OUTCOMES} */
 const OUTCOMES = {
@@ -31,6 +31,8 @@ const OUTCOMES = {
   "superseded": "superseded by a newer request",
   "replaced": "replaced",
   "failed": "failed",
+  "limit-set": "limit set",
+  "limit-cleared": "limit cleared",
 };
 const HARMLESS = [
   "held",
@@ -48,6 +50,15 @@ const HARMLESS = [
 const LOSSES = ["expired", "max-hold", "silent", "disconnected", "broken", "kicked", "revoked"];
 
 /**
+ * Whether an entry records the change of a limit, instead of a hold or a wait.
+ *
+ * @param {Pick<HistoryEntry, "outcome">} entry
+ */
+export function isLimitChange({ outcome }) {
+  return outcome === "limit-set" || outcome === "limit-cleared";
+}
+
+/**
  * Whether a holder lost its lock.
  *
  * @param {Pick<HistoryEntry, "granted" | "outcome">} entry
@@ -63,17 +74,19 @@ export function isLoss({ granted, outcome }) {
  */
 export function isFailure(entry) {
   if (entry.granted === undefined && isStandby(entry)) return false;
-  return !HARMLESS.includes(entry.outcome);
+  return !HARMLESS.includes(entry.outcome) && !isLimitChange(entry);
 }
 
 /** @param {HistoryEntry} entry */
-export function outcomeText({ outcome, by, why, kept }) {
-  return [kept && "minimum hold,", OUTCOMES[outcome], by && `by ${by}`, why && `(${why})`].filter(Boolean)
+export function outcomeText({ outcome, by, why, kept, limit }) {
+  const text = limit === undefined ? OUTCOMES[outcome] : limitText(limit);
+  return [kept && "minimum hold,", text, by && `by ${by}`, why && `(${why})`].filter(Boolean)
     .join(" ");
 }
 
 /**
- * Returns `12 s, first behind worker at app3`, or "" for a request that was granted at once.
+ * Returns `12 s, first behind worker at app3` or `12 s, paused by ana`, or "" for a request that was granted
+ * at once.
  *
  * @param {HistoryEntry} entry
  */
@@ -81,9 +94,15 @@ export function waitText(entry) {
   const { name, waited, blocker } = entry;
   if (blocker && isStandby(entry)) return `${elapsed(waited)} as a standby`;
   if (!blocker) return waited > 0 ? elapsed(waited) : "";
-  return `${elapsed(waited)}, first behind ${nameAndHostOf(blocker)}${
-    blocker.name === name ? "" : ` on ${blocker.name}`
-  }`;
+  const { limit, limitedBy = "an operator", session } = blocker;
+  // During a pause, a request waits whatever the holders do.
+  const isBehindClient = session !== "" && limit !== 0;
+  const where = blocker.name === name ? "" : ` on ${blocker.name}`;
+  return [
+    elapsed(waited),
+    limit !== undefined && `${limitText(limit)} by ${limitedBy}`,
+    isBehindClient && `first behind ${nameAndHostOf(blocker)}${where}`,
+  ].filter(Boolean).join(", ");
 }
 
 /**
@@ -93,6 +112,7 @@ export function waitText(entry) {
  */
 export function entryText(entry) {
   const { reason, held, token, ended } = entry;
+  if (isLimitChange(entry)) return `${outcomeText(entry)} at ${dateAndTime(entry.requested)}`;
   return [
     `${nameAndHostOf(entry)}${reason === undefined ? "" : ` (${reason})`}`,
     kindText(entry),

@@ -1,5 +1,5 @@
 /**
- * The detail panel for one name, with its holders, its waiters and buttons to break locks.
+ * The detail panel for one name, with its holders, its waiters, its limit and buttons to break locks.
  *
  * @module
  */
@@ -7,13 +7,16 @@
 /** @import { Party } from "../../client/protocol/messages.ts" */
 /** @import { Api } from "./api.js" */
 import { ApiError } from "./api.js";
+import { HOLDERS_MAX } from "./board.js";
 import { bindCopyButton, byId, element, replaceAll, setText } from "./element.js";
 import { entryText, timeSeenFrom } from "./history_text.js";
+import { LimitForm } from "./limit_form.js";
 import { escapeName } from "./pattern.js";
 import { linkTo } from "./route.js";
 import {
   duration,
   expiryOf,
+  formatCount,
   isStandby,
   kindText,
   labelsOf,
@@ -35,6 +38,7 @@ const PARTIES_MAX = 100;
 export class NamePanel {
   #api;
   #onBreak;
+  #limitForm;
   #dialog = byId("name-dialog", HTMLDialogElement);
   #title = byId("name-title", HTMLElement);
   #body = byId("name-body", HTMLElement);
@@ -53,6 +57,7 @@ export class NamePanel {
   constructor({ api, onBreak, onClose }) {
     this.#api = api;
     this.#onBreak = onBreak;
+    this.#limitForm = new LimitForm({ api, onChange: () => this.poll() });
     bindCloseButtons(this.#dialog);
     bindCopyButton(byId("name-link", HTMLElement), () => location.href);
     this.#dialog.addEventListener("close", () => {
@@ -88,6 +93,7 @@ export class NamePanel {
   #clear() {
     this.#shown = "";
     this.#mayBreak = undefined;
+    this.#limitForm.reset();
     this.#outcome.hidden = true;
     this.#outcome.replaceChildren();
     this.#body.replaceChildren();
@@ -108,7 +114,7 @@ export class NamePanel {
     const name = this.#name;
     if (!this.#dialog.open) return;
     try {
-      const state = await this.#api.who(name);
+      const state = await this.#api.whoBounded(name);
       const [last] = state.free ? await this.#api.latestHolds(escapeName(name), 1) : [];
       const mayBreak = this.#mayBreak ?? await this.#api.allows("break", name);
       if (name !== this.#name) return;
@@ -127,6 +133,7 @@ export class NamePanel {
    */
   #show(state, last) {
     const now = this.#api.clock.at(Date.now());
+    this.#limitForm.show(state, { mayChange: this.#mayBreak === true, now });
     const text = JSON.stringify([state, last]);
     if (text !== this.#shown) {
       this.#shown = text;
@@ -146,7 +153,7 @@ export class NamePanel {
    * @param {number} now
    */
   #sections({ name, held, waiting, heldCount, waitingCount, slots, external, paths = [] }, now) {
-    const groups = [...Map.groupBy(held, ({ slot, token }) => slot ?? token).values()];
+    const groups = [...Map.groupBy(held.slice(0, HOLDERS_MAX), ({ slot, token }) => slot ?? token).values()];
     const cards = groups.map((holders) =>
       this.#heldCard({ name, token: holders[0]?.token ?? 0, holders }, now)
     );
@@ -164,10 +171,20 @@ export class NamePanel {
         ),
       );
     }
+    const unlistedCount = heldCount - Math.min(held.length, HOLDERS_MAX);
+    if (slots !== undefined && unlistedCount > 0) {
+      const text = `and ${plural(unlistedCount, "more slot")}. To list all, run "distrilock who".`;
+      holders.push(element("p", { class: "empty" }, text));
+    }
+    const unlistedWaiterCount = waitingCount - Math.min(waiting.length, PARTIES_MAX);
     const waiters = plural(waitingCount, waiting.every(isStandby) ? "standby" : "request");
     const heldHeading = heldCount > held.length ? `Held: ${held.length} shown of ${heldCount}` : "Held";
     return [
-      element("h3", {}, slots === undefined ? heldHeading : `Held: ${heldCount} of ${slots} slots`),
+      element(
+        "h3",
+        {},
+        slots === undefined ? heldHeading : `Held: ${formatCount(heldCount)} of ${plural(slots, "slot")}`,
+      ),
       ...holders,
       ...(paths.length === 0 ? [] : [element("h3", {}, "Locks on parent and child paths")]),
       ...paths.map((party) =>
@@ -184,6 +201,9 @@ export class NamePanel {
         { class: "queue" },
         ...waiting.slice(0, PARTIES_MAX).map((party) => element("li", {}, ...partyDetails(party, now))),
       ),
+      unlistedWaiterCount > 0
+        ? element("p", { class: "empty" }, `and ${formatCount(unlistedWaiterCount)} more`)
+        : null,
     ];
   }
 

@@ -8,7 +8,7 @@
  */
 /** @import { Party } from "../../client/protocol/messages.ts" */
 /** @import { Blocker, Board, BoardEvent } from "./board.js" */
-import { conflicts, contendersOf, LINES_MAX, STUCK_MS } from "./board.js";
+import { conflicts, contendersOf, limitExceededBy, LINES_MAX, loweringLimitOf, STUCK_MS } from "./board.js";
 import { isStandby } from "./format.js";
 
 /** Requests count as retries while they are at most this far apart. */
@@ -48,8 +48,8 @@ export class Retries {
   }
 
   /**
-   * Returns the holders behind which requests have been giving up for {@link STUCK_MS}, and forgets the
-   * streaks that have ended.
+   * Returns the holders and limits behind which requests have been giving up for {@link STUCK_MS}, and
+   * forgets the streaks that have ended.
    *
    * @param {Board} board
    * @param {number} now
@@ -58,17 +58,20 @@ export class Retries {
   blockers(board, now) {
     return [...this.#streaks].flatMap(([name, { firstMs, last, lastMs, parties }]) => {
       const entry = board.get(name);
-      const holder = entry?.held.find(({ mode }) => conflicts(mode, last.mode));
-      if (!entry || !holder || lastMs < Math.max(holder.since, now - RETRY_PAUSE_MS_MAX)) {
+      const exceeded = entry && limitExceededBy(entry, last);
+      const holder = exceeded ? undefined : entry?.held.find(({ mode }) => conflicts(mode, last.mode));
+      const blockedMs = exceeded?.at ?? holder?.since;
+      if (!entry || blockedMs === undefined || lastMs < Math.max(blockedMs, now - RETRY_PAUSE_MS_MAX)) {
         this.#streaks.delete(name);
         return [];
       }
       const isWaiting = contendersOf(entry).count > 0;
       const hasRetried = isWaiting || last.since > firstMs;
-      const oldestMs = Math.max(firstMs, holder.since);
+      const oldestMs = Math.max(firstMs, blockedMs);
       if (!hasRetried || (isWaiting ? now : lastMs) - oldestMs < STUCK_MS) return [];
       const queues = [{ name, waits: parties.map((party) => ({ party, holds: [] })), unknown: 0 }];
-      return [{ holder, names: [name], cycle: [], queues, count: parties.length, oldestMs, isRetried: true }];
+      const [limit, count] = [exceeded ?? loweringLimitOf(entry), parties.length];
+      return [{ holder, limit, names: [name], cycle: [], queues, count, oldestMs, isRetried: true }];
     });
   }
 }

@@ -10,12 +10,13 @@
 import { ApiError, FIRST_LOCK } from "./api.js";
 import { findBlockers, LINES_MAX } from "./board.js";
 import { bindCopyButton, byId, element, nameButton, replaceAll, setText } from "./element.js";
-import { timeSeenFrom } from "./history_text.js";
+import { isLimitChange, timeSeenFrom } from "./history_text.js";
 import { Retries, RETRY_PAUSE_MS_MAX } from "./retries.js";
 import {
   expiryOf,
   formatCount,
   kindText,
+  limitText,
   locationOf,
   nameAndHostOf,
   nameOf,
@@ -84,8 +85,10 @@ export class BlockerSummary {
       for (const entry of (await this.#api.history(query)).entries) {
         const { name, session, request, mode, kind, client = {}, requested, granted, ended } = entry;
         // A request that does not wait causes no event, so it must not count here either.
-        if (ended === undefined || entry.outcome === "busy") continue;
-        const party = { session, request, mode, client, since: requested, ...kind && { kind } };
+        if (ended === undefined || entry.outcome === "busy" || isLimitChange(entry)) continue;
+        // The history does not record `take`, but a request that a limit has affected takes a slot or more.
+        const slots = entry.blocker?.limit !== undefined && { take: 1 };
+        const party = { session, request, mode, client, since: requested, ...kind && { kind }, ...slots };
         this.record({ event: granted === undefined ? "abandoned" : "granted", name, party }, ended);
       }
     } catch (error) {
@@ -120,7 +123,7 @@ export class BlockerSummary {
    * @returns {number} how many requests are stuck
    */
   show({ now, isLoaded, isCurrent, hasAlerts, scope }) {
-    const { size, heldCount, waitingCount } = this.#board;
+    const { size, heldCount, waitingCount, pausedCount } = this.#board;
     // The search also forgets old retries, so it runs even if its result is not shown.
     const blockers = this.#findBlockers(now);
     this.#blockers = isLoaded ? blockers : [];
@@ -139,7 +142,8 @@ export class BlockerSummary {
     const verdict = size === 0 ? "Nothing is locked" : "No stuck requests";
     setText(this.#title, isWell ? `${verdict} ${scope}`.trim() : "");
     const waits = waitingCount === 0 ? "no waiters" : `${plural(waitingCount, "request")} waiting`;
-    setText(this.#subtitle, size === 0 ? "" : `${plural(heldCount, "lock")} held, ${waits}.`);
+    const paused = pausedCount === 0 ? "" : `, ${plural(pausedCount, "semaphore")} paused`;
+    setText(this.#subtitle, size === 0 ? "" : `${plural(heldCount, "lock")} held, ${waits}${paused}.`);
     return this.#blockers.reduce((sum, blocker) => sum + blocker.count, 0);
   }
 
@@ -167,7 +171,7 @@ export class BlockerSummary {
       ...shown.map((blocker) => this.#blocker(blocker, now)),
       more === 0
         ? null
-        : element("li", { class: "hint" }, `${plural(more, "more blocking holder")} in the table below.`),
+        : element("li", { class: "hint" }, `${plural(more, "more blocker")} in the table below.`),
     ]);
   }
 
@@ -175,39 +179,22 @@ export class BlockerSummary {
    * @param {Blocker & { readonly isUrgent: boolean }} blocker
    * @param {number} now
    */
-  #blocker({ holder, names, cycle, queues, count, isUrgent, isRetried = false }, now) {
+  #blocker(blocker, now) {
+    const { cycle, queues, count, isUrgent, isRetried = false } = blocker;
     const lines = linesOf(queues);
     const shown = lines.slice(0, LINES_MAX);
-    const who = holder ? nameAndHostOf(holder) : "Another process";
-    const isDeadlock = cycle.length > 0;
-    const [queue, ...others] = queues;
-    let title;
-    if (isDeadlock) {
-      title = element("bdi", {}, `${cycle.map(nameAndHostOf).join(" and ")} are deadlocked`);
-    } else if (isRetried) {
-      title = element("span", {}, element("bdi", {}, who), " blocks requests that keep giving up");
-    } else if (queue?.slots !== undefined && others.length === 0) {
-      title = element(
-        "span",
-        {},
-        element("bdi", {}, queue.name),
-        ` has ${plural(queue.slots, "slot")}, with `,
-        `${plural(queue.waits.length + queue.unknown, "request")} waiting`,
-      );
-    } else {
-      title = element("span", {}, element("bdi", {}, who), ` blocks ${plural(count, "request")}`);
-    }
+    const [subject, predicate] = titleOf(blocker);
     return element(
       "li",
       isUrgent ? { class: "urgent" } : {},
-      element("h2", {}, title),
-      isDeadlock
+      element("h2", {}, element("span", {}, element("bdi", {}, subject), ` ${predicate}`)),
+      cycle.length > 0
         ? element(
           "p",
           { class: "culprit" },
           "Each holds a lock that another is waiting for. If no request times out, break one of the locks.",
         )
-        : this.#facts(holder, names, now),
+        : this.#facts(blocker, now),
       element(
         "ol",
         { class: "line-up", "aria-label": "Blocked requests" },
@@ -220,17 +207,21 @@ export class BlockerSummary {
   }
 
   /**
-   * @param {Party | undefined} holder
-   * @param {readonly string[]} held
+   * @param {Blocker} blocker
    * @param {number} now
    */
-  #facts(holder, held, now) {
+  #facts({ holder, limit, names: held }, now) {
     const names = held.slice(0, NAMES_MAX).map((name) => element("span", {}, nameButton(name, this.#onOpen)));
     if (held.length > names.length) {
       names.push(element("span", { class: "hint" }, `${formatCount(held.length - names.length)} more`));
     }
     /** @type {[string, (Node | string)[]][]} */
-    const facts = [["holds", names]];
+    const facts = [[limit ? "name" : "holds", names]];
+    if (limit) {
+      const setter = [element("bdi", {}, limit.by), `, ${timeSeenFrom(limit.at, now)}`];
+      facts.push([limit.slots === 0 ? "paused by" : "limited by", setter]);
+      if (holder) facts.push(["a holder", [element("bdi", {}, nameOf(holder))]]);
+    }
     if (holder) {
       const { since, keptUntil, reason, labels = {} } = holder;
       const expiry = expiryOf(holder);
@@ -284,6 +275,24 @@ export class BlockerSummary {
     item.style.setProperty("--depth", String(depth));
     return item;
   }
+}
+
+/**
+ * Returns a blocker's headline in two parts. Only the first part has text from clients.
+ *
+ * @param {Blocker} blocker
+ * @returns {[subject: string, predicate: string]}
+ */
+function titleOf({ holder, limit, cycle, queues: [queue, ...others], count, isRetried }) {
+  if (cycle.length > 0) return [cycle.map(nameAndHostOf).join(" and "), "are deadlocked"];
+  if (queue && others.length === 0) {
+    const waiting = `with ${plural(queue.waits.length + queue.unknown, "request")} waiting`;
+    const effect = isRetried ? "and requests keep giving up" : waiting;
+    if (limit) return [queue.name, `is ${limitText(limit.slots)}, ${effect}`];
+    if (queue.slots !== undefined) return [queue.name, `has ${plural(queue.slots, "slot")}, ${effect}`];
+  }
+  const who = holder ? nameAndHostOf(holder) : "Another process";
+  return [who, isRetried ? "blocks requests that keep giving up" : `blocks ${plural(count, "request")}`];
 }
 
 /**

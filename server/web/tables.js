@@ -7,13 +7,14 @@
 /** @import { SessionState } from "../../client/protocol/messages.ts" */
 /** @import { Api } from "./api.js" */
 /** @import { Identity } from "./identity.js" */
-/** @import { Board, Entry } from "./board.js" */
+/** @import { Board, Entry, Limit } from "./board.js" */
 import { ApiError } from "./api.js";
 import { contendersOf } from "./board.js";
-import { byId, element, nameButton, reconcileChildren, setText } from "./element.js";
+import { byId, element, nameButton, reconcileChildren, replaceAll, setText } from "./element.js";
 import {
   duration,
   formatCount,
+  limitText,
   locationOf,
   MODE_MEANINGS,
   modeOf,
@@ -162,6 +163,7 @@ export class LockTable {
 class LockRow {
   element;
   #kind = element("span", { class: "tag" });
+  #limit = element("span", { class: "limit" });
   #mode = element("span", { class: "mode" });
   #holder = element("bdi", { class: "who" });
   #location = element("bdi", { class: "hint" });
@@ -179,7 +181,14 @@ class LockRow {
     this.element = element(
       "tr",
       { role: "row" },
-      element("th", { role: "rowheader", scope: "row" }, nameButton(name, onOpen), " ", this.#kind),
+      element(
+        "th",
+        { role: "rowheader", scope: "row" },
+        nameButton(name, onOpen),
+        " ",
+        this.#kind,
+        this.#limit,
+      ),
       cell(
         "holder",
         element("span", { dir: "ltr" }, this.#holder, this.#others, " ", this.#mode, this.#location),
@@ -195,12 +204,13 @@ class LockRow {
    * @param {number} now
    */
   show(entry, now) {
-    const { held: [holder], heldCount, slots } = entry;
+    const { held: [holder], heldCount, slots, limit } = entry;
     const { waiting, count: waitingCount } = contendersOf(entry);
     const standbyCount = entry.waitingCount - waitingCount;
     setText(this.#standbys, standbyCount === 0 ? "" : plural(standbyCount, "standby"));
     setText(this.#kind, holder?.kind ?? "");
     this.#kind.hidden = holder?.kind === undefined;
+    replaceAll(this.#limit, limit ? limitBadge(limit, now) : []);
     this.element.classList.toggle("semaphore", slots !== undefined);
     // Most locks are exclusive, so only other modes get a badge.
     const mode = holder && (holder.mode !== "EX" || holder.convertingTo) ? modeOf(holder) : "";
@@ -209,10 +219,18 @@ class LockRow {
     this.#mode.title = holder ? MODE_MEANINGS[holder.mode] : "";
     const who = holder ? nameOf(holder) : "no local holder";
     // One process can hold several slots.
-    const holderCount = new Set(entry.held.map(processOf)).size + heldCount - entry.held.length;
-    const more = holderCount > 1 ? ` and ${formatCount(holderCount - 1)} more` : "";
-    setText(this.#holder, slots === undefined ? who : `${heldCount} of ${slots} slots`);
-    setText(this.#others, slots === undefined ? more : `: ${who}${more}`);
+    const unlistedCount = heldCount - entry.held.length;
+    const holderCount = new Set(entry.held.map(processOf)).size + unlistedCount;
+    // The unlisted slots can belong to any number of processes.
+    const bound = slots !== undefined && unlistedCount > 0 ? "up to " : "";
+    const more = holderCount > 1 ? ` and ${bound}${formatCount(holderCount - 1)} more` : "";
+    if (slots === undefined) {
+      setText(this.#holder, limit && !holder ? "" : who);
+      setText(this.#others, limit && !holder ? "not in use" : more);
+    } else {
+      setText(this.#holder, `${formatCount(heldCount)} of ${plural(slots, "slot")}`);
+      setText(this.#others, holder ? `: ${who}${more}` : "");
+    }
     // With several holders, one location would seem to belong to all of them.
     setText(this.#location, holder && holderCount === 1 ? ` ${locationOf(holder)}` : "");
     setText(this.#reason, holder?.reason ?? "");
@@ -225,6 +243,18 @@ class LockRow {
       }
     }
   }
+}
+
+/**
+ * @param {Limit} limit
+ * @param {number} now
+ */
+function limitBadge({ slots, by, at }, now) {
+  return [
+    element("span", { class: "tag warn" }, limitText(slots)),
+    ` ${shortDuration(now - at)}\u00a0ago by `,
+    element("bdi", { title: by }, by),
+  ];
 }
 
 /**

@@ -6,7 +6,7 @@
  */
 /** @import { HistoryCoverage, HistoryEntry, HistoryOverview } from "../../client/protocol/messages.ts" */
 import { byId, element, setText } from "./element.js";
-import { dateAndTime, entryText, isFailure, isLoss } from "./history_text.js";
+import { dateAndTime, entryText, isFailure, isLimitChange, isLoss } from "./history_text.js";
 import { isStandby, nameAndHostOf, plural } from "./format.js";
 import { Overview } from "./overview.js";
 
@@ -65,9 +65,11 @@ export class Timeline {
     this.#overview.hide();
     this.#lanes.hidden = false;
     this.#hasSeveralNames = entries.some(({ name }) => name !== entries[0]?.name);
-    const lanes = [...Map.groupBy(entries, nameAndHostOf)];
+    const changes = entries.filter(isLimitChange);
+    const lanes = [...Map.groupBy(entries.filter((entry) => !isLimitChange(entry)), nameAndHostOf)];
     const shown = new Set(lanes.toSorted(([, a], [, b]) => weightOf(b) - weightOf(a)).slice(0, LANES_MAX));
     this.#lanes.replaceChildren(
+      ...changes.length === 0 ? [] : [this.#limitLane(changes)],
       ...lanes.filter((lane) => shown.has(lane)).map((lane) => this.#lane(...lane)),
     );
     const omitted = lanes.length > shown.size
@@ -107,6 +109,22 @@ export class Timeline {
     return element("div", { class: "lane" }, element("bdi", {}, client), tracks);
   }
 
+  /** @param {readonly HistoryEntry[]} changes */
+  #limitLane(changes) {
+    const marks = changes.map((entry) => {
+      const mark = element("span", { class: "mark limit" });
+      mark.addEventListener("pointerenter", () => this.#describe(entry));
+      return this.#position(mark, entry.requested, entry.requested);
+    });
+    const track = element("div", { class: "track" }, ...marks);
+    return element("div", { class: "lane" }, element("span", { class: "hint" }, "Limits"), track);
+  }
+
+  /** @param {HistoryEntry} entry */
+  #describe(entry) {
+    setText(this.#caption, `${entry.name}: ${entryText(entry)}`);
+  }
+
   /** @param {HistoryEntry} entry */
   #bars(entry) {
     const { name, requested, granted, waited, held = 0 } = entry;
@@ -128,8 +146,7 @@ export class Timeline {
       const kind = isLoss(entry) ? "lost" : "failed";
       bars.push(this.#position(element("span", { class: `mark ${kind}` }), end, end));
     }
-    const describe = () => setText(this.#caption, `${name}: ${entryText(entry)}`);
-    for (const bar of bars) bar.addEventListener("pointerenter", describe);
+    for (const bar of bars) bar.addEventListener("pointerenter", () => this.#describe(entry));
     return bars;
   }
 

@@ -365,3 +365,36 @@ slowTest("findBlockers: counts every waiter of a long chain or cycle, but lists 
   const closed = findBlockers(boardOf(...links, "last: o10000 < o0 10"), NOW);
   deepEqual(closed.map(({ count, cycle }) => [count, cycle.length]), [[10_001, 10_001]]);
 });
+
+/** A semaphore named `a` with five slots, whose holders and waiters have been there since time 0. */
+function semaphoreOf(holders: readonly string[], takes: readonly number[], limit?: number): NameState {
+  const held = holders.map((session, slot) => party(7, { session, slot, since: 0 }));
+  const waiting = takes.map((take, at) => party(8, { session: `w${at}`, take, since: 0 }));
+  return { ...state("a", held, waiting), slots: 5, ...limit !== undefined && { limit } };
+}
+
+function blamed(board: Board): unknown[] {
+  return findBlockers(board, NOW).map(({ holder, limit, count }) => [holder?.session, limit?.slots, count]);
+}
+
+Deno.test("findBlockers: a limit alone blocks the requests above it, unless they take all slots", () => {
+  deepEqual(blamed(boardWith(semaphoreOf(["x"], [1, 1], 0))), [[undefined, 0, 2]]);
+  deepEqual(blamed(boardWith(semaphoreOf(["x"], [2, 1, 1], 1))), [["x", 1, 2], [undefined, 1, 1]]);
+  deepEqual(blamed(boardWith(semaphoreOf(["x"], [5], 0))), [["x", undefined, 1]]);
+});
+
+Deno.test("findBlockers: a disconnected waiter of a free name blames nobody", () => {
+  deepEqual(blamed(boardWith(state("a", [], [party(1, { since: 0, detachedUntil: NOW + 1 })]))), []);
+});
+
+Deno.test("findBlockers: the few listed holders of a large semaphore prove no deadlock or standstill", () => {
+  const board = boardOf("b: w0 < x 10");
+  const large = { ...semaphoreOf(["x"], [1]), slots: 5_000, heldCount: 5_000 };
+  board.put(large);
+  deepEqual(findBlockers(board, NOW).flatMap(({ cycle }) => cycle), []);
+  board.drop("b");
+  applyEvent(board, "granted", "a", party(9, { slot: 4_000 }));
+  deepEqual([board.heldCount, board.takeStale()], [5_000, "a"]);
+  board.put(large);
+  deepEqual(blamed(board), []);
+});

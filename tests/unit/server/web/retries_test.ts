@@ -17,6 +17,8 @@ function heldName(mode: Party["mode"] = "EX") {
   };
   emit("granted", 0, { session: "holder", mode });
   return {
+    board,
+    retries,
     emit,
     giveUp: (since: number, atMs: number, more: Partial<Party> = {}) =>
       emit("abandoned", atMs, { since, ...more }),
@@ -49,4 +51,16 @@ Deno.test("retries blame nobody while some of them are granted, but other reader
     giveUp(6_000, 12_000);
     deepEqual(blamed(12_000), expected);
   }
+});
+
+Deno.test("retries behind a pause blame the pause, and not a holder", () => {
+  const { board, retries, giveUp } = heldName();
+  const held = [{ session: "holder", request: 1, mode: "EX", since: 0, slot: 0 }] as const;
+  board.put({ name: "a", held, waiting: [], heldCount: 1, waitingCount: 0, slots: 5, limit: 0 });
+  giveUp(0, 6_000, { take: 1 });
+  giveUp(6_000, 12_000, { take: 1 });
+  deepEqual(retries.blockers(board, 12_000).map(({ holder, limit }) => [holder, limit?.slots]), [[
+    undefined,
+    0,
+  ]]);
 });
