@@ -68,7 +68,7 @@ func (s *session) awaitClose(finished <-chan struct{}) {
 	}
 }
 
-// startClosing ends the waits and idle locks, and tells the running functions to stop. It reports whether there
+// startClosing ends the waits and idle locks, and cancels the running functions. It reports whether there
 // are any, in which case the session keeps their locks and tick ends it after their release.
 func (s *session) startClosing() (hasWork bool) {
 	s.mu.Lock()

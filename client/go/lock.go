@@ -432,7 +432,7 @@ func (l *Lock) loseLocked(kind lossKind, why string) {
 	}
 }
 
-// keepLocked tells the holder to stop because the client is closing, and keeps the lock until its release.
+// keepLocked reports the lock as lost because the client is closing, and keeps the lock until its release.
 func (l *Lock) keepLocked() {
 	l.checkDeadlineLocked()
 	if l.err == nil {

@@ -587,7 +587,7 @@ export class SessionLock implements GrantedLock {
     this.#controller?.abort(this.#loss);
   }
 
-  /** Tells the holder to stop, but keeps renewing the lock until {@link lose} is called. */
+  /** Reports the lock as lost, but keeps renewing it until {@link lose} is called. */
   keep(details: LossDetails): void {
     if (!this.held) return;
     const error = new LockLostError(this, "session", details);

@@ -287,7 +287,7 @@ class BaseLock:
             self._call("on_yield")
 
     def _deadline(self) -> float:
-        if self._is_kept:  # The holder has been told to stop, so there is nothing left to report.
+        if self._is_kept:  # The holder has been notified, so there is nothing left to report.
             return math.inf
         # After a store outage, the session's validity may have run out before this lock was granted. The caller
         # does not get the lock until the ping has renewed it, so until then that is no reason to give the lock up.
@@ -326,7 +326,7 @@ class BaseLock:
         return f"its ttl of {describe(self._ttl)} ended"
 
     def _keep(self, why: str) -> None:
-        """Tells the holder to stop, but keeps renewing the lock. Runs in the I/O thread."""
+        """Reports the lock as lost, but keeps renewing it. Runs in the I/O thread."""
         if self._is_kept:
             return
         if not self.held:

@@ -184,7 +184,7 @@ final class SessionLock implements HeldLock {
     }
   }
 
-  /** Tells the holder to stop because the client is closing, but keeps renewing the lock. */
+  /** Reports the lock as lost because the client is closing, but keeps renewing it. */
   void keepUntilReleased() {
     if (currentState() != State.HELD) {
       return;
