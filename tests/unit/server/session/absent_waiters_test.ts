@@ -1,6 +1,7 @@
 // When the waiters of a disconnected or silent client are passed [P-206], on a manual clock.
 import { equal } from "node:assert/strict";
-import { SessionFixture, type TestClient } from "../../../support/daemon/session_fixture.ts";
+import { OPEN_ACCESS } from "../../../../server/auth/access.ts";
+import { SessionFixture, TestClient } from "../../../support/daemon/session_fixture.ts";
 
 /** Queues a client with a grace period, and another one behind it. */
 function setUp(fixture: SessionFixture) {
@@ -79,6 +80,20 @@ Deno.test("[P-206] a waiter without heartbeats is never silent", () => {
   run(fixture, 20_000);
   release();
   equal(first.outcomeOf(firstWait), "granted");
+});
+
+Deno.test("[P-206] the request of a proxied session is granted while its proxy reconnects", () => {
+  using fixture = new SessionFixture();
+  const holder = fixture.connect();
+  const lock = holder.acquire("x");
+  const link = { session: "proxied", daemon: "standby", validityMs: 60_000, transport: "tcp" };
+  const proxied = new TestClient((listener) =>
+    fixture.sessions.attachProxy(listener, {}, { ...link, resumeId: 1, access: OPEN_ACCESS })!
+  );
+  proxied.acquire("x");
+  proxied.dropConnection();
+  holder.release(lock);
+  equal(proxied.session.locks.waiterCount, 0);
 });
 
 for (const cause of ["an outage of the store", "a pause of the server", "a takeover"]) {
