@@ -127,12 +127,17 @@ export function refuseSlots(
 ): Fault | undefined {
   for (const name of names) {
     if (resources.isUnused(name) || isSemaphore(resources, name) === (slots !== undefined)) continue;
-    const [ours, theirs] = slots === undefined ? ["without", "a semaphore"] : ["with", "an ordinary lock"];
-    const message = `Cannot lock "${name}" ${ours} slots: the name is in use as ${theirs}. ` +
-      "Either all clients or none must specify slots. To close a semaphore, take all of its slots.";
-    return { code: "BAD_REQUEST", message };
+    return otherKindFault(name, { hasSlots: slots !== undefined });
   }
   return undefined;
+}
+
+/** Returns the error for a request that has slots while its name is an ordinary lock, or the reverse. */
+export function otherKindFault(name: string, { hasSlots }: { readonly hasSlots: boolean }): Fault {
+  const [ours, theirs] = hasSlots ? ["with", "an ordinary lock"] : ["without", "a semaphore"];
+  const message = `Cannot lock "${name}" ${ours} slots: the name is in use as ${theirs}. ` +
+    "Either all clients or none must specify slots. To close a semaphore, take all of its slots.";
+  return { code: "BAD_REQUEST", message };
 }
 
 /** Whether an internal name belongs to `slot`. An undefined slot matches every name. */

@@ -84,6 +84,7 @@ import {
   firstInLine,
   freeSlots,
   missingSlotCount,
+  otherKindFault,
   refuseLimit,
   refuseSlots,
 } from "./slots.ts";
@@ -347,6 +348,7 @@ export class LockTable {
     now: number,
   ): LockRequest {
     const { entries, ttlMs } = saved;
+    for (const name of command.names) this.#refuseOtherKind(name, command);
     const session = this.openSession(command.session, client, now, {
       graceMs: ttlMs,
       isConnectionless: true,
@@ -358,6 +360,20 @@ export class LockTable {
     this.#journal?.change(reservation);
     this.#observers.onGrant(reservation, 0);
     return reservation;
+  }
+
+  /**
+   * Refuses the waiters that use a name as a semaphore if a reservation does not, or the other way round. A
+   * semaphore counts only its own holders, so it would grant a slot beside an ordinary lock.
+   */
+  #refuseOtherKind(name: string, { slots }: Acquire): void {
+    const hasSlots = slots === undefined;
+    for (const { request } of [...this.resources.waitersOf(name)]) {
+      if ((request.command.slots !== undefined) !== hasSlots) return;
+      this.#abortWait(request, otherKindFault(name, { hasSlots }));
+    }
+    const resource = this.resources.get(name);
+    if (resource) this.#dropIfEmpty(resource);
   }
 
   /** Sends a yield notice for each of the session's locks that has opted in and blocks a waiter. */
@@ -983,6 +999,7 @@ export class LockTable {
     let outcome: AdmissionOutcome = "external";
     for (const name of free) {
       const entry = new QueueEntry(request, this.#resource(name, session.account), command.mode);
+      assert(entry.resource.heldModes === 0, "a free slot has no holder");
       outcome = this.#reserveEntry(entry);
       if (outcome === "granted") chosen.push(entry);
       else this.#unreserve(entry);

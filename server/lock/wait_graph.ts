@@ -15,6 +15,7 @@
  */
 import { CONFLICTS, type Mode, MODE_BIT } from "../../client/protocol/modes.ts";
 import { drop, find, getOrCreate } from "../runtime/portable.ts";
+import { withoutSlot } from "./internal_names.ts";
 import { anyConflict } from "./mode.ts";
 import { isAhead } from "./queue.ts";
 import {
@@ -174,7 +175,9 @@ function canBeWaitedFor(newcomer: Waiter): boolean {
       if (entry.request === newcomer || (newcomer instanceof Conversion && entry === newcomer.entry)) {
         continue;
       }
-      if (isContended(entry) || requested.some(({ resource }) => resource === entry.resource)) return true;
+      const awaited = awaitedResource(entry.resource);
+      if (!awaited) continue;
+      if (isContended(entry, awaited) || requested.some(({ resource }) => resource === awaited)) return true;
     }
   }
   return false;
@@ -187,7 +190,12 @@ function isConversionContended({ resource, entry, mode }: Conversion): boolean {
   return resource.conversions.size > 1 && anyConflict(MODE_BIT[entry.mode], resource.convertingModes);
 }
 
-function isContended({ resource, mode, request: { conversion, state } }: QueueEntry): boolean {
+/** Returns the resource in whose queue others wait for this one. A semaphore has one queue for all slots. */
+function awaitedResource(resource: Resource): Resource | undefined {
+  return resource.slot === 0 ? resource : resource.all.get(withoutSlot(resource.name));
+}
+
+function isContended({ mode, request: { conversion, state } }: QueueEntry, resource: Resource): boolean {
   // A sole waiter blocks nobody, although its own mode appears in the queue's modes.
   if (state === "waiting" && resource.queue?.size === 1) return false;
   const modes = MODE_BIT[mode] | (conversion ? MODE_BIT[conversion.mode] : 0);

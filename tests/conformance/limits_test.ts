@@ -106,6 +106,22 @@ Deno.test("[P-207] a backup has the limits, and a restore keeps a newer one", as
   await rejects(after.acquire("gpu", { slots: 2, wait: 0 }), /paused \(limit 0\) by ana@/);
 });
 
+Deno.test("[P-207] [I-1] a restored ordinary lock refuses the waiters of a paused semaphore", async () => {
+  await using old = await startDaemon({ requires: "one server" });
+  await using before = await connect(old.url);
+  await before.acquire("pool");
+  const { file } = await before.administrator.backup();
+  await using fresh = await startDaemon({ requires: "one server" });
+  await using after = await connect(fresh.url);
+  await after.setLimit("pool", 0);
+  const waiting = rejects(after.acquire("pool", { slots: 2, wait: "10s" }), /in use as an ordinary lock/);
+  while ((await after.who("pool")).waiting.length === 0);
+  await after.administrator.restore(file, { upToDate: true, force: true });
+  await waiting;
+  await after.clearLimit("pool");
+  equal((await after.who("pool")).held.length, 1);
+});
+
 Deno.test("[P-104] [P-40] a semaphore has 10,000 slots, and who lists every holder (L4)", async () => {
   await using daemon = await startDaemon();
   await using peer = await connectRaw(daemon, "tcp");

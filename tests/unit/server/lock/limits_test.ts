@@ -268,3 +268,14 @@ Deno.test("the held slots agree with a plain list", () => {
     equal(slots.minimumHoldsEndMs(4, 10), future[3] ?? future.at(-1));
   }
 });
+
+Deno.test("[I-9] a wait for a semaphore of one slot deadlocks with the holder of any slot", () => {
+  runScenario(`
+    c 1 EX slots 2              -> +c1
+    a 1 EX slots 2 owner o      -> +a1
+    c off 1                     -> =c1
+    a 2 EX slots 1 owner o      -> -a2 DEADLOCK: a2 x
+    b 1 EX y owner p            -> +b1
+    b 2 EX slots 1 owner p      ->
+    a 3 EX y owner o            -> -a3 DEADLOCK: a3 y b2 x`);
+});
