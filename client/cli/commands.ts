@@ -471,7 +471,7 @@ Writes DISTRILOCK_KEY (the lease key), DISTRILOCK_NAME and DISTRILOCK_TOKEN (the
     name: "ls",
     group: "inspection",
     operands: "[PATTERN]",
-    summary: "List locks that have holders or waiters",
+    summary: "List locks that have holders, waiters or a limit",
     description: `Lists the server's locks with their holders, waiters and limits.
 
 ${PATTERN_HELP}`,
@@ -573,7 +573,7 @@ ${PATTERN_HELP}`,
     operands: "[PATTERN]",
     summary: "Stream lock events",
     description:
-      `Prints events for locks that match PATTERN until interrupted: waiting, granted, converted, released, lost, broken and abandoned. A resync event means that the reader fell behind and events were dropped; run ls for the current state. For JSON output, use -o jsonl.
+      `Prints events for locks that match PATTERN until interrupted: waiting, granted, converted, released, lost, broken and abandoned. A resync event means that a limit has changed, or that the reader fell behind and events were dropped; run ls for the current state. For JSON output, use -o jsonl.
 
 ${PATTERN_HELP}`,
     options: QUERY_OPTIONS,
@@ -674,7 +674,7 @@ ${PATTERN_HELP}`,
     operands: "NAME [N]",
     summary: "Lower or pause a semaphore without deploying its workers",
     description:
-      `Lets at most N slots of the semaphore NAME be in use, whatever --slots its clients pass. With 0, pauses the semaphore. The limit applies at once, also to requests that are waiting, and stays until you clear it. It never raises the size, and never takes a slot from a holder. NAME is a literal name, not a pattern.
+      `Lets at most N slots of the semaphore NAME be in use, whatever --slots its clients pass. With 0, pauses the semaphore. The limit applies at once, also to requests that are waiting, and stays until you clear it. It never raises the size, and never takes a slot from a holder. A request that takes all of its slots ignores the limit. NAME is a literal name, not a pattern.
 
 Without N, shows the limit, or exits with 1 if there is none. "ls" shows all limits.`,
     options: [{ name: "clear", help: "Remove the limit" }, ...QUERY_OPTIONS],

@@ -68,7 +68,9 @@ async function usageText(client: Client, name: string, limit: number | undefined
   }
   const { heldCount, waitingCount, slots } = state;
   if (slots === undefined) {
-    return limit === undefined ? "" : " No semaphore of exactly this name is in use now.";
+    if (limit === undefined) return "";
+    return " No semaphore of exactly this name is in use now. The name is not a pattern or prefix, " +
+      "and the limit applies only to requests that have slots.";
   }
   const usage = ` In use: ${heldCount}, waiting: ${waitingCount}.`;
   if (limit === undefined) return usage;

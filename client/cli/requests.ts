@@ -135,7 +135,9 @@ export function jsonLine(event: WatchedEvent, time: Date): string {
 /** Formats an event as a table row. */
 export function tableLine(event: WatchedEvent, time: Date): string {
   const clock = time.toTimeString().slice(0, "HH:MM:SS".length);
-  if (event.event === "resync") return eventRow([clock, "resync", "(events are missing here)"]);
+  if (event.event === "resync") {
+    return eventRow([clock, "resync", "(a limit has changed, or events are missing)"]);
+  }
   const { name, party: { mode, convertingTo, client, session, reason: why }, reason = why } = event;
   const by = clientText(client, session);
   const modes = convertingTo === undefined ? mode : `${mode}→${convertingTo}`;

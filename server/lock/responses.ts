@@ -351,9 +351,10 @@ export function briefMessage({ cycle, limit, retryAfter }: Refused, omission: st
 }
 
 function retryAdvice(retryAfterMs: number | undefined): string {
-  return retryAfterMs === undefined
-    ? ""
-    : ` Retry in ${durationText(Math.ceil(retryAfterMs / 1_000) * 1_000)}.`;
+  if (retryAfterMs === undefined) return "";
+  const unitMs = retryAfterMs > 120_000 ? 60_000 : 1_000;
+  const time = durationText(Math.ceil(retryAfterMs / unitMs) * unitMs);
+  return ` A minimum hold keeps it locked. Retry in ${time}.`;
 }
 
 /** Explains why a request that nothing in the table blocks was not granted. */

@@ -69,7 +69,7 @@ Deno.test("[I-10] [P-207] [P-208] without the read permission, a refusal has the
   ok((await worker.request({ id: 2, op: "acquire", ...rate })).ok);
   for (const fields of [{ op: "acquire" }, { op: "lease", key: "k", ttl: 60_000 }]) {
     const { error } = await worker.request({ id: 3, ...rate, ...fields });
-    match(error.message, /it is limited to 1 by an operator\. Retry in /);
+    match(error.message, /it is limited to 1 by an operator\. A minimum hold keeps it locked\. Retry in /);
     ok(error.retryAfter > 0);
     doesNotMatch(JSON.stringify(error), /ana/);
   }

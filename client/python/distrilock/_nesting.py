@@ -32,6 +32,7 @@ PRIORITY_MAX = 1_000
 _HOLD_OPTIONS = ("max_hold", "ttl", *CALLBACKS)  # These cannot apply to just one sharer of a lock.
 _MIXED_ADVICE = "Synchronous and asyncio code cannot share a lock, so acquire it in only one of them."
 _WIDEN_ADVICE = "Acquire all the names or slots in the outer lock, in the strongest mode needed."
+_SLOT_ADVICE = "The two blocks then count as one. To count both, use take=2 or a second semaphore."
 _ALIASES = {"exclusive": "EX", "shared": "PR", "update": "PW"}
 _CONFLICTS: Dict[str, Set[str]] = {
     "NL": set(),
@@ -263,7 +264,7 @@ def _guard_blocked_wait(
 ) -> Steps[T]:
     for outer, lock in blockers:
         if outer.is_callers():
-            advice = "To share it, use lock(reentrant=True)." if _covers(lock, names, options) else _WIDEN_ADVICE
+            advice = _advise(lock, names, options, "To share it, use lock(reentrant=True).")
             text = f'Deadlock: this request could wait for the enclosing lock on "{lock.name}". {advice}'
             raise LockError(text, "DEADLOCK")
 
@@ -292,14 +293,18 @@ def _guard_blocked_wait(
 def _describe(lock: BaseLock, lock_class: Type[BaseLock], names: List[str], options: Message) -> str:
     if not isinstance(lock, lock_class):
         advice = _MIXED_ADVICE
-    elif _covers(lock, names, options):
-        advice = "To share the outer lock, pass it to lock() as within=lock."
     else:
-        advice = _WIDEN_ADVICE
+        advice = _advise(lock, names, options, "To share the outer lock, pass it to lock() as within=lock.")
     return (
         f"The request for {_quoted(names)} seems to be nested in the block that holds {_quoted(lock.tokens)}. "
         f"If that block waits for the request, they wait for each other. {advice}"
     )
+
+
+def _advise(lock: BaseLock, names: List[str], options: Message, how_to_share: str) -> str:
+    if not _covers(lock, names, options):
+        return _WIDEN_ADVICE
+    return f"{how_to_share} {_SLOT_ADVICE}" if lock.slots else how_to_share
 
 
 def _quoted(names: Iterable[str]) -> str:

@@ -98,5 +98,5 @@ Deno.test("[P-208] a command that a rate refuses says when to retry (L4)", async
   const rate = ["api", "--slots", "1", "--at-least", "1h", "-n"];
   equal((await runCommand(daemon.url, ["lock", ...rate, "--", "true"])).code, 0);
   const { code, errors } = await runCommand(daemon.url, ["lock", ...rate, "--", "true"]);
-  ok(code === 75 && / Retry in (1h|59m\d+s)\.\n$/.test(errors), errors);
+  ok(code === 75 && / Retry in 1h\.\n$/.test(errors), errors);
 });

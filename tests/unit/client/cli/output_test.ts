@@ -189,7 +189,7 @@ Deno.test("tableLine and jsonLine format events and resync markers", () => {
   );
   equal(
     tableLine({ event: "resync" }, time),
-    `${clock}  resync     (events are missing here)\n`,
+    `${clock}  resync     (a limit has changed, or events are missing)\n`,
   );
   equal(jsonLine({ event: "resync" }, time), '{"time":"2026-01-02T03:04:05.000Z","event":"resync"}\n');
 });
