@@ -7,8 +7,7 @@
  * DETACHED  → OPEN      [#onHello]     the session was resumed on a new connection
  * OPEN      → ENDED     [onBroken]     the connection dropped, and the session cannot be resumed
  * any other → ENDED     [terminate]    the server ended the session, or broke the protocol
- * any other → ENDED     [#endLocally]  the session timer expired, or the client is closed and its work has
- * stopped
+ * any other → ENDED     [#endLocally]  the session timer expired, or a closed client's work has stopped
  * ```
  *
  * Pings restart the _session timer_, which runs for the grace period. The server ends the session soon after
