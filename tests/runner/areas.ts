@@ -27,7 +27,7 @@ const ALL_LIBRARIES = [
   ...load("client_"),
 ];
 const PACKAGES = clients("typescript/runtimes/");
-const SERVER = [...server(""), ...cluster("chaos leases two_daemons")];
+const SERVER = [...server(""), ...cluster("chaos leases limits two_daemons")];
 
 /** Tests that run what a page shows. Most read the page through one of these modules. */
 const READS_DOCS =
