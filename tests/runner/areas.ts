@@ -36,7 +36,7 @@ const READS_DOCS =
 /** A path belongs to the first area that matches. */
 export const AREAS: Readonly<Record<string, Area>> = {
   "agents": { paths: ["agents/"], suites: cli("agents") },
-  "Python": { paths: ["client/python/"], suites: [...clients("python"), ...ALL_LIBRARIES] },
+  "Python": { paths: ["client/python/"], suites: [...clients("python celery"), ...ALL_LIBRARIES] },
   "Go": { paths: ["client/go/"], suites: [...clients("go"), ...ALL_LIBRARIES] },
   "Java": { paths: ["client/java/"], suites: [...clients("java"), ...ALL_LIBRARIES] },
   "CLI": {

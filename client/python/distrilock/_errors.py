@@ -8,6 +8,8 @@ from typing import Any, Dict, Iterator, List, Optional, Type
 
 Message = Dict[str, Any]
 
+_OWN_PACKAGES = (__package__, f"{__package__}.celery")
+
 
 class LockError(Exception):
     """Base class of distrilock errors. Check the subclass or `code`, never the message."""
@@ -90,7 +92,7 @@ def is_interrupt(error: LockError) -> bool:
     by the interrupted call. Only such errors have application frames in their traceback.
     """
     modules = (frame.f_globals for frame, _ in traceback.walk_tb(error.__traceback__))
-    return any(one.get("__package__") != __package__ and one is not vars(contextlib) for one in modules)
+    return any(one.get("__package__") not in _OWN_PACKAGES and one is not vars(contextlib) for one in modules)
 
 
 @contextlib.contextmanager
