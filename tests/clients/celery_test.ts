@@ -1,6 +1,7 @@
 // Runs the pytest suite in celery_app/ against a real daemon and Redis. Arguments after `--` go to pytest.
 import { equal } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
+import { testAccessKey } from "../support/daemon/access_keys.ts";
 import { startDaemonProcess, temporaryDirectory } from "../support/daemon/daemon.ts";
 import { REDIS_SERVER, startRedis } from "../support/fencing/redis_server.ts";
 import { DIE_WITH_PARENT, runTool } from "../support/tools.ts";
@@ -18,6 +19,9 @@ for (
     using directory = temporaryDirectory();
     await using _redis = await startRedis(directory.path);
     await using daemon = await startDaemonProcess({ flags: ["--default-grace", "4s"] });
+    await using guarded = await startDaemonProcess({
+      accessKeys: { web: "read,acquire:*", worker: "read,acquire:*" },
+    });
     const [program = "", ...before] = [...DIE_WITH_PARENT, PYTHON];
     const { code } = await new Deno.Command(program, {
       args: [...before, "-B", "-m", "pytest", "-v", "-p", "no:cacheprovider", file, ...Deno.args],
@@ -27,6 +31,8 @@ for (
         PYTHONDONTWRITEBYTECODE: "1",
         DISTRILOCK_SERVER: daemon.url,
         TEST_SERVER_PID: `${daemon.pid}`,
+        TEST_GUARDED: guarded.url,
+        TEST_ACCESS_KEYS: JSON.stringify({ web: testAccessKey("web"), worker: testAccessKey("worker") }),
         TEST_REDIS: `${directory.path}/redis.sock`,
       },
       stdin: "null",

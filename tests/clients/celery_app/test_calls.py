@@ -1,6 +1,8 @@
 """What needs no worker: declarations, direct calls, enqueuing and schedules."""
 import datetime
 import decimal
+import json
+import os
 import time
 import uuid
 from unittest import mock
@@ -81,6 +83,42 @@ def test_busy_error_of_the_tasks_own_code_is_a_failure(app, client, key):
     task.push_request(id="delivery", called_directly=False, args=(), kwargs={})
     with client.lock(key), pytest.raises(distrilock.LockBusyError):
         task()
+
+
+def test_task_that_calls_itself_is_not_sent_again(app, key):
+    @app.task(base=locked("{key}"), shared=False)
+    def task(key):
+        task(key)
+
+    task.push_request(id="delivery", called_directly=False, args=(key,), kwargs={})
+    with pytest.raises(distrilock.LockBusyError):
+        task(key)
+
+
+def deliver(app, task, *args):
+    """Enqueues a task, and runs it as a worker that has received `args` as JSON."""
+    with mock.patch.object(app, "send_task") as send:
+        task.delay(*args)
+    options = send.call_args.kwargs
+    return lambda: task.apply(json.loads(json.dumps(args)), task_id=options["task_id"], headers=options["headers"]).get()
+
+
+def test_worker_frees_the_callers_name_although_the_arguments_have_changed_type(app, client, key):
+    deliver(app, declare(app, locked("{key}", unique="{part}")), key, (1, 2))()
+    assert client.raw_request("list", prefix=key)["names"] == []
+
+
+def test_worker_warns_if_its_subject_cannot_free_the_task(app, key, caplog):
+    task = declare(app, locked("{key}", unique=True))
+    server = os.environ["TEST_GUARDED"]
+    keys = json.loads(os.environ["TEST_ACCESS_KEYS"])
+    web, worker = (distrilock.connect(server, access_key=keys[subject]) for subject in ("web", "worker"))
+    for caller, expected in ((worker, False), (web, True)):
+        app.conf.distrilock_client = caller
+        run = deliver(app, task, key)
+        app.conf.distrilock_client = worker
+        run()
+        assert ("same subject" in caplog.text) is expected
 
 
 def test_blocked_task_returns_when_the_rate_allows_and_backs_off(app, key):
