@@ -30,7 +30,7 @@ from ._process import current_process
 from ._requests import Done, PendingRequests, Request
 from ._resume import reconcile
 from ._tracing import trace_fields
-from ._waiting import Latch, Steps, batch_loop_calls, io_threads, may_wait, start_threads
+from ._waiting import Latch, Steps, batch_loop_calls, io_threads, join, may_wait, start_threads
 from ._wire import BYE, READ_BYTES, Wire
 from ._work import Work
 
@@ -287,8 +287,8 @@ class Session:
 
     def join(self) -> None:
         """Waits for the I/O thread to exit after `close`."""
-        if may_wait() and not self.work.in_use and self._thread.is_alive():  # It may not have started yet.
-            self._thread.join(clock.RESPONSE_SECONDS)
+        if may_wait() and not self.work.in_use:
+            join(self._thread, clock.RESPONSE_SECONDS)
 
     def finish(self, error: LockError, is_expiry: bool = True) -> None:
         """

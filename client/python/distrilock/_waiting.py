@@ -11,6 +11,7 @@ import _thread
 import contextlib
 import contextvars
 import functools
+import math
 import sys
 import threading
 import time
@@ -21,6 +22,8 @@ from ._errors import NoResponseError
 
 T = TypeVar("T")
 Steps = Generator[Tuple["Latch", float], None, T]  # a timeout of -1 means no limit
+
+BLOCK_SECONDS_MAX = 0.5  # how late a blocked thread may notice its time limit
 
 _is_exiting = False
 # Thread or greenlet ids. Not a thread-local, because gevent may patch `threading` after this import.
@@ -60,10 +63,34 @@ class Latch:
         self.wakers.add(waiting.release)
         try:
             if not self.is_open:
-                waiting.acquire(timeout=timeout)
+                _wait_in_slices(functools.partial(waiting.acquire, True), timeout)
         finally:
             self.wakers.discard(waiting.release)
         exit_daemon_thread()
+
+
+def join(thread: threading.Thread, timeout: float) -> None:
+    """Waits for a thread to exit, unless it has not started yet."""
+
+    def wait(seconds: float) -> bool:
+        thread.join(seconds)
+        return not thread.is_alive()
+
+    if thread.is_alive():
+        _wait_in_slices(wait, timeout)
+
+
+def _wait_in_slices(wait: Callable[[float], bool], timeout: float) -> None:
+    """
+    Calls `wait` with short timeouts until it returns True or `timeout` has passed. Dramatiq and Prefect enforce time
+    limits with PyThreadState_SetAsyncExc, which does not wake a blocked thread. The exception is raised only when
+    the thread next runs Python code.
+    """
+    left = math.inf if timeout < 0 else timeout
+    until = time.monotonic() + left
+    while not wait(min(left, BLOCK_SECONDS_MAX)) and left > BLOCK_SECONDS_MAX:
+        # The clock alone is not enough, because an application's tests may freeze it.
+        left = max(min(left - BLOCK_SECONDS_MAX, until - time.monotonic()), 0)
 
 
 def run(steps: Steps[T]) -> T:
