@@ -2,22 +2,19 @@
 from __future__ import annotations
 
 import atexit
+import copy
 import functools
 import logging
 import math
 import os
 import socket
-import ssl
 import threading
 import warnings
 import weakref
-from typing import Any, Callable, Dict, Generic, Iterable, List, NoReturn, Optional, Set, Tuple, Type, Union, cast
+from typing import Any, Callable, Dict, Generic, Iterable, List, NamedTuple, Optional, Set, Tuple, Type, Union, cast
 
 from . import _clock as clock
-from ._connection import (
-    PORT, connections, display_name, load_client_config, parse_access_key, parse_address, pasted_tls_context,
-    program_name, proxy_advice, read_access_key, read_tls_context, rereading, timed_out, tls_context,
-)
+from ._connection import connections, display_name, program_name, proxy_advice, timed_out
 from ._errors import (
     ConnectionError, ERROR_CLASSES, LockBusyError, LockError, LockLostError, Message, NoSessionError,
     as_timeout, invalid, is_interrupt, sentence, session_ended,
@@ -33,8 +30,8 @@ from ._options import Duration, Names, check_options, to_fields, to_names, to_se
 from ._process import Process, begin_child
 from ._requests import QUEUE_POSITION_LOST
 from ._resolver import lookups
+from ._route import Route, find_received_route, find_route, parse_servers
 from ._session import Session, State
-from ._stores import KnownStores
 from ._waiting import Steps, begin_exit, exit_daemon_thread, io_threads, run, sleep
 
 FAILOVER_SECONDS = 15.0  # as long as the default of a Kubernetes Lease
@@ -46,6 +43,19 @@ DEFAULT_SCOPE = object()  # shared by the temporary clients of the `lock` functi
 _PERMANENT_CODES = {"BAD_REQUEST", "DENIED", "UNAUTHENTICATED", "UNSUPPORTED", "DEADLOCK"}  # end a campaign
 
 
+class _Settings(NamedTuple):
+    """The arguments that a pickled client keeps."""
+
+    urls: Tuple[str, ...]  # empty for the default servers
+    prefix: str
+    name: Optional[str]
+    host: Optional[str]
+    grace: Optional[float]  # None for the server's default
+    connect_timeout: float
+    ca_file: Optional[str]
+    needs_key: bool  # whether the application has passed an access key, which is never pickled
+
+
 class BaseClient(Generic[LockT]):
     """
     The part of a client that the synchronous and asyncio interfaces share. A client has one current session,
@@ -53,6 +63,8 @@ class BaseClient(Generic[LockT]):
     """
 
     _lock_class: Type[LockT]
+    _own_route: Optional[Route] = None  # None until `_find_route` has been called
+    _test_route: Optional[Route] = None  # replaces the route of every client; see _redirect.py
 
     def __init__(
         self,
@@ -66,56 +78,52 @@ class BaseClient(Generic[LockT]):
         grace: Optional[Duration] = None,
         connect_timeout: Duration = 10,
     ) -> None:
-        if servers is None:
-            servers = os.environ.get("DISTRILOCK_SERVER") or None
-        config = load_client_config(has_servers=servers is not None)
-        if servers is None:
-            servers = list(config().get("servers", [f"distrilock://127.0.0.1:{PORT}"]))
-        if access_key is None and (key_file := os.environ.get("DISTRILOCK_ACCESS_KEY_FILE")):
-            access_key = rereading(read_access_key, key_file, "DISTRILOCK_ACCESS_KEY_FILE")
-        elif access_key is None and (key := os.environ.get("DISTRILOCK_ACCESS_KEY")):
-            access_key = parse_access_key(key, "DISTRILOCK_ACCESS_KEY")
-        elif access_key is None and "accessKey" in config():
-            access_key = lambda: config().get("accessKey")
-        servers = servers.split(",") if isinstance(servers, str) else servers
-        self._servers = [parse_address(server) for server in servers]
-        if not self._servers:
-            raise invalid("Invalid servers=[]: expected at least one address.")
-        self._stores = KnownStores()
-        self._name = display_name(program_name()) if name is None else name
-        self._host = display_name(socket.gethostname()) if host is None else host
-        self._grace = None if grace is None else to_seconds("grace", grace)  # None for the server's default
+        addresses = None if servers is None else parse_servers(servers)
         if not isinstance(prefix, str):
             raise TypeError(f"prefix must be a str, got {type(prefix).__name__}.")
-        self._prefix = prefix
+        settings = _Settings(
+            tuple(address.geturl() for address in addresses or ()), prefix, name, host,
+            None if grace is None else to_seconds("grace", grace), to_seconds("connect_timeout", connect_timeout),
+            ca_file, needs_key=bool(access_key),
+        )
+        self._set_up(settings, functools.partial(find_route, addresses, access_key, ca_file))
+        # The pytest fixture changes the environment, so a client that outlives its test reads it only afterwards.
+        if self._test_route is None:
+            self._own_route = self._find_route()
+        self._on_created()
+
+    def _set_up(self, settings: _Settings, find: Callable[[], Route]) -> None:
+        self._settings = settings
+        self._find_route = find
+        self._name = display_name(program_name()) if settings.name is None else settings.name
+        self._host = display_name(socket.gethostname()) if settings.host is None else settings.host
+        self._grace = settings.grace
+        self._prefix = settings.prefix
         self._scope = object()  # only blocks with the same scope count as nested
-        self._access_key = access_key
-        self._tls: Callable[[], ssl.SSLContext] = ssl.create_default_context
-        if ca_file := ca_file or os.environ.get("DISTRILOCK_CA_FILE"):
-            self._tls = rereading(read_tls_context, ca_file, "the CA file")
-        elif pem := os.environ.get("DISTRILOCK_CA"):
-            context = pasted_tls_context(pem)
-            self._tls = lambda: context
-        elif "ca" in config():
-            first_ca = config()["ca"]
-            self._tls = lambda: tls_context(config().get("ca", first_ca))
-        self._connect_timeout = to_seconds("connect_timeout", connect_timeout)
+        self._connect_timeout = settings.connect_timeout
         self._is_closed = False
-        self._reset()
         # During the first connect, other exceptions (from the access key callback, say) propagate to the
         # caller.
         self._retryable: Tuple[Type[Exception], ...] = (OSError, LockError, ValueError)
-        self._on_created()
+        self._reset()
 
-    def __reduce__(self) -> NoReturn:
-        raise TypeError(
-            "A client cannot be pickled. Call create_client() in each process, for example at the top of the "
-            "module that defines the worker's function."
-        )
+    def __reduce__(self) -> Tuple[Any, ...]:
+        settings = self._settings
+        if self._test_route is not None:
+            settings = settings._replace(urls=self._test_route.urls, ca_file=None, needs_key=False)
+        return _receive, (type(self), settings._replace(urls=settings.urls or self._route.urls))
+
+    @property
+    def _route(self) -> Route:
+        """The route for new sessions."""
+        if route := self._test_route or self._own_route:
+            return route
+        self._own_route = self._find_route()
+        return self._own_route
 
     def _reset(self) -> None:
         self._sessions: Set[Session] = set()
-        self._forks: Dict[float, BaseClient[LockT]] = {}
+        self._forks: Dict[Tuple[float, Route], BaseClient[LockT]] = {}  # by grace period and this client's route
         self._opening = threading.RLock()
         _clients.add(self)
 
@@ -124,16 +132,18 @@ class BaseClient(Generic[LockT]):
 
     def _fork(self, grace: float) -> BaseClient[LockT]:
         """Returns the client with the same settings that has this grace period. It closes with this one."""
-        if grace in self._forks:
-            return self._forks[grace]
+        key = grace, self._route
+        if key in self._forks:
+            return self._forks[key]
         fork = object.__new__(type(self))
         vars(fork).update(vars(self))
         fork._grace = grace
+        fork._own_route = route = copy.copy(self._route)
         fork._reset()
         if current := self._current():
             address = current.connector.address
-            fork._servers = [address, *(one for one in self._servers if one != address)]
-        fork = self._forks.setdefault(grace, fork)  # Another thread may have been faster.
+            route.servers = [address, *(one for one in route.servers if one != address)]
+        fork = self._forks.setdefault(key, fork)  # Another thread may have been faster.
         fork._is_closed = self._is_closed
         return fork
 
@@ -200,7 +210,7 @@ class BaseClient(Generic[LockT]):
     def _any_session(self) -> Steps[Session]:
         # A draining daemon rejects new sessions but still serves sessions that hold locks.
         serving = (one for one in list(self._sessions) if one.end is None and not one.is_closing)
-        holding = next((one for one in serving if one.locks.by_id), None)
+        holding = next((one for one in serving if one.locks.by_id and one.connector.route is self._route), None)
         return holding if holding is not None and self._current() is None else (yield from self._session())
 
     def _jobs(self, prefix: str) -> Steps[List[Message]]:
@@ -394,7 +404,7 @@ class BaseClient(Generic[LockT]):
     def _current(self) -> Optional[Session]:
         """Returns the session for new requests, skipping draining sessions, which only keep their locks."""
         for session in list(self._sessions):
-            if session.end is None and not session.is_draining:
+            if session.end is None and not session.is_draining and session.connector.route is self._route:
                 return session
             if session.end is not None and not session._thread.is_alive():
                 self._sessions.discard(session)
@@ -418,28 +428,46 @@ class BaseClient(Generic[LockT]):
             session = self._current() or Session(self)
         timeout = max(min(until, self._connect_until) - clock.now(), 0.1)
         yield from (session.tried if is_try else session.opened).wait(timeout)
+        servers = session.connector.route.servers
         errors = dict(session.connector.failures)  # The I/O thread clears them when it connects.
-        if session.hello and not (is_try and errors.keys() >= set(self._servers)):
+        if session.hello and not (is_try and errors.keys() >= set(servers)):
             self._retryable = (Exception,)
             return session
         if self._is_closed:
             raise session_ended("the client was closed")
-        failures = [errors.get(one) or timed_out(one) for one in self._servers]
+        failures = [errors.get(one) or timed_out(one) for one in servers]
         for last in failures:
             if not isinstance(last, self._retryable):
                 raise last
-        text = "; ".join(f"{server.geturl()}: {error}" for server, error in zip(self._servers, failures))
+        text = "; ".join(f"{server.geturl()}: {error}" for server, error in zip(servers, failures))
         # A rejection from one server is more informative than another server being unreachable.
         rejections = [one for one in failures if isinstance(one, LockError)]
         cause = min(rejections, key=lambda one: one.code != "STORE_MISMATCH", default=last)
         code = cause.code if isinstance(cause, LockError) and cause.code != "TIMEOUT" else "UNREACHABLE"
         if code == "UNREACHABLE":
-            text += proxy_advice(self._servers)
+            text += proxy_advice(servers)
         raise ERROR_CLASSES.get(code, NoSessionError)(sentence(f"Cannot connect to {text}"), code) from cause
 
 
 _clients: weakref.WeakSet[BaseClient[Any]] = weakref.WeakSet()
+_received: Dict[Tuple[type, _Settings], BaseClient[Any]] = {}  # the unpickled clients
 _disowned: list[socket.socket] = []  # sockets inherited from the parent process
+
+
+def _receive(kind: Type[BaseClient[Any]], settings: _Settings) -> BaseClient[Any]:
+    """
+    Unpickles a client. A worker receives it again with every task, and reuses the first one and its session.
+    Credentials are looked up on first use, because an error during unpickling would break a process pool.
+    """
+    key = kind, settings
+    if key in _received and _received[key]._is_closed:
+        _received.pop(key, None)
+    if client := _received.get(key):
+        return client
+    client = object.__new__(kind)
+    find = functools.partial(find_received_route, parse_servers(settings.urls), settings.needs_key, settings.ca_file)
+    client._set_up(settings, find)
+    return _received.setdefault(key, client)  # Another thread may have been faster.
 
 
 def end_term(lock: BaseLock) -> None:

@@ -7,7 +7,7 @@ import json
 import socket
 import ssl
 import threading
-from typing import Callable, Dict, List, Optional, Protocol, Tuple, Type, Union
+from typing import Callable, Dict, List, Optional, Protocol, Tuple, Type
 from urllib.parse import SplitResult
 
 from . import _clock as clock
@@ -16,7 +16,7 @@ from ._errors import ConnectionError, LockError, Message, from_response, session
 from ._heartbeat import Heartbeat
 from ._options import to_fields
 from ._requests import PendingRequests, Request
-from ._stores import KnownStores
+from ._route import Route
 from ._waiting import Latch, start_threads
 from ._wire import BLOCKED, BYE, READ_BYTES, Wire
 
@@ -32,14 +32,13 @@ _PERMANENT_ERRORS = {
 class ConnectionSettings(Protocol):
     """The settings and connection state that a client shares with its sessions."""
 
-    _servers: List[SplitResult]
-    _stores: KnownStores
-    _access_key: Union[str, Callable[[], Optional[str]], None]
-    _tls: Callable[[], ssl.SSLContext]
     _connect_timeout: float
     _connect_until: float
     _retryable: Tuple[Type[Exception], ...]
     _is_closed: bool
+
+    @property
+    def _route(self) -> Route: ...
 
 
 class ConnectingSession(Protocol):
@@ -63,14 +62,15 @@ class Connector:
     """Knows a session's server, and why the others have failed. Runs in the I/O thread."""
 
     def __init__(self, client: ConnectionSettings) -> None:
-        self.address = client._servers[0]  # the server of the latest connection
+        self.route = client._route
+        self.address = self.route.servers[0]  # the server of the latest connection
         self.failures: Dict[SplitResult, Exception] = {}  # connection errors by server
         self.early_release: Optional[bool] = None  # as in the first hello, and repeated in a resume [P-200]
         self._client = client
 
     def is_unreachable(self) -> bool:
         """Whether every server has failed since the session last had a connection. Thread-safe."""
-        return all(server in self.failures for server in self._client._servers)
+        return all(server in self.failures for server in self.route.servers)
 
     def refusal(self) -> Optional[str]:
         """
@@ -88,7 +88,7 @@ class Connector:
         (the disconnect error) is given. Ends the session on failure.
         """
         client = self._client
-        addresses = [self.address, *(one for one in client._servers if one != self.address)]
+        addresses = [self.address, *(one for one in self.route.servers if one != self.address)]
         if session.hello and clock.now() >= session.heartbeat.silent_at:
             addresses.append(addresses.pop(0))  # Try the server that timed out last.
         attempts: List[_Attempt] = []
@@ -124,7 +124,7 @@ class Connector:
                     session.idle(min(next_at, until))
                 else:
                     timeout = self._timeout(session, count, len(addresses), until - clock.now(), slow_timeout)
-                    attempt = _Attempt(client, session, addresses[count % len(addresses)], timeout)
+                    attempt = _Attempt(self.route, session, addresses[count % len(addresses)], timeout)
                     count += 1
                     next_at = clock.now() + clock.backoff(count // len(addresses))
                     with contextlib.suppress(RuntimeError):  # The process has too many threads.
@@ -163,7 +163,7 @@ class Connector:
         failures = [one for one in self.failures.values() if is_new or one.__cause__ is None]
         permanent = _PERMANENT_ERRORS if is_new else {"UNSUPPORTED"}
         codes = [getattr(one, "code", type(one)) for one in failures]
-        is_everywhere = len(codes) == len(set(self._client._servers))
+        is_everywhere = len(codes) == len(set(self.route.servers))
         return not isinstance(error, self._client._retryable) or (is_everywhere and permanent.issuperset(codes))
 
     def _handshake(self, session: ConnectingSession, attempt: _Attempt, fields: Message) -> None:
@@ -186,8 +186,8 @@ class Connector:
         if refusal:
             raise refusal
         # Prefer a server whose store is available [P-106]. From the second round on, accept any server.
-        needs_store = not session.hello and len(self._client._servers) > 1 and attempt.address not in self.failures
-        mismatch = self._client._stores.meet(attempt.address.geturl(), response.get("storeId"))
+        needs_store = not session.hello and len(self.route.servers) > 1 and attempt.address not in self.failures
+        mismatch = self.route.stores.meet(attempt.address.geturl(), response.get("storeId"))
         # A resume cannot change stores, so the session continues whatever other addresses have.
         if (mismatch and not session.hello) or (needs_store and response.get("storeUnavailable")):
             connection.sendall(BYE)
@@ -196,9 +196,9 @@ class Connector:
         self.failures.clear()
         if not session.hello:
             # Rotate the list, so that a new session starts with the next server.
-            servers = self._client._servers
+            servers = self.route.servers
             index = servers.index(self.address) + 1
-            self._client._servers = servers[index:] + servers[:index]
+            self.route.servers = servers[index:] + servers[:index]
         session.attach(Wire(connection, rest), response, hello.sent)
 
 
@@ -226,9 +226,7 @@ class _Attempt(threading.Thread):
     and must not stop the I/O thread from reporting lost locks.
     """
 
-    def __init__(
-        self, client: ConnectionSettings, session: ConnectingSession, address: SplitResult, timeout: float
-    ) -> None:
+    def __init__(self, route: Route, session: ConnectingSession, address: SplitResult, timeout: float) -> None:
         super().__init__(name="distrilock-hello", daemon=True)
         self.address = address
         self.timeout = max(timeout, 0.001)  # applies to connecting, and again to the hello
@@ -237,20 +235,20 @@ class _Attempt(threading.Thread):
         self.error: Optional[Exception] = None
         self.key: Optional[str] = None
         self.connection: Optional[socket.socket] = None
-        self._client = client
+        self._route = route
         self._session = session
 
     def run(self) -> None:
-        client = self._client
+        route = self._route
         try:
             try:
-                key = client._access_key() if callable(client._access_key) else client._access_key
+                key = route.access_key() if callable(route.access_key) else route.access_key
             except LockError as error:  # Its code would be mistaken for the server's response.
                 raise OSError(str(error)) from error
             if not isinstance(key, (str, type(None))):
                 raise TypeError(f"access_key must be a str, got {type(key).__name__}.")
             self.key = key and key.strip()
-            self.connection = dial(self.address, self.timeout, client._tls)
+            self.connection = dial(self.address, self.timeout, route.tls)
             self.connection.setblocking(False)
         except Exception as error:
             self.error = error

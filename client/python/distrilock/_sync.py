@@ -171,7 +171,8 @@ class Client(BaseClient[Lock]):
     """
     A client that connects on first use, so it is safe to create when a module loads. While no server is
     reachable, its calls raise ConnectionError, and it recovers by itself. It is thread-safe, and a forked child
-    gets its own session.
+    gets its own session. It is pickled as its servers and settings, without the access key, which the receiving
+    process takes from its own environment or client config.
 
         client = distrilock.create_client("distrilock://a:13123,distrilock://b:13123")
         print(client.who("invoice/42")["held"])
@@ -517,21 +518,24 @@ def lock(
         with distrilock.lock("backup", wait=0):
             backup()
     """
-
-    def hold() -> Generator[Lock, None, None]:
-        section: Section[Lock] = Section()
-        client = connect()
-        try:
-            client._scope = DEFAULT_SCOPE
-            yield from client._hold(section, names, reentrant, within, dict(options))
-        finally:
-            for session in run(close_clients(client._finished_clients(section), is_used_by_thread)):
-                session.join()
-
     check_options(options)
-    block = _Block(hold, (), {})
+    block = _Block(functools.partial(_hold_temporarily, names, reentrant, within, dict(options)), (), {})
     block._expect_use()
     return block
+
+
+def _hold_temporarily(
+    names: Names, reentrant: bool, within: Optional[Lock], options: Message
+) -> Generator[Lock, None, None]:
+    # This is not a closure, because cloudpickle would then give a decorated function a copy of DEFAULT_SCOPE.
+    section: Section[Lock] = Section()
+    client = connect()
+    try:
+        client._scope = DEFAULT_SCOPE
+        yield from client._hold(section, names, reentrant, within, dict(options))
+    finally:
+        for session in run(close_clients(client._finished_clients(section), is_used_by_thread)):
+            session.join()
 
 
 class _Block(BaseBlock, contextlib._GeneratorContextManager):  # type: ignore[type-arg]
@@ -556,12 +560,15 @@ class _Block(BaseBlock, contextlib._GeneratorContextManager):  # type: ignore[ty
         if _is_lazy(work):
             raise TypeError("lock() requires a synchronous function, not a coroutine or generator.")
 
-        # Also check the result, because another decorator may hide a coroutine or generator function.
-        @functools.wraps(work)
-        def checked(*args: Any, **keywords: Any) -> Any:
-            return _require_sync("lock", work(*args, **keywords))
+        hold = self.func  # cloudpickle copies what `locked` refers to, and cannot copy this block's generator.
 
-        return cast(Function, super().__call__(checked))
+        @functools.wraps(work)
+        def locked(*args: Any, **keywords: Any) -> Any:
+            with _Block(hold, (), {}):
+                # Also check the result, because another decorator may hide a coroutine or generator function.
+                return _require_sync("lock", work(*args, **keywords))
+
+        return cast(Function, locked)
 
 
 def _is_lazy(function: object) -> bool:

@@ -409,22 +409,25 @@ def lock(
     names: Names, *, reentrant: bool = False, within: Optional[Lock] = None, **options: Unpack[AcquireOptions]
 ) -> _Block:
     """Like `Client.lock`, but uses a temporary connection. `wait` starts once connected."""
-
-    @contextlib.asynccontextmanager
-    async def hold() -> AsyncIterator[Lock]:
-        section: Section[Lock] = Section()
-        client = await connect()
-        try:
-            client._scope = DEFAULT_SCOPE
-            async with client._hold(section, names, reentrant, within, dict(options)) as held:
-                yield held
-        finally:
-            await _run(close_clients(client._finished_clients(section), is_used_by_context))
-
     check_options(options)
-    block = _Block(hold)
+    block = _Block(functools.partial(_hold_temporarily, names, reentrant, within, dict(options)))
     block._expect_use()
     return block
+
+
+@contextlib.asynccontextmanager
+async def _hold_temporarily(
+    names: Names, reentrant: bool, within: Optional[Lock], options: Message
+) -> AsyncIterator[Lock]:
+    # This is not a closure, because cloudpickle would then give a decorated function a copy of DEFAULT_SCOPE.
+    section: Section[Lock] = Section()
+    client = await connect()
+    try:
+        client._scope = DEFAULT_SCOPE
+        async with client._hold(section, names, reentrant, within, dict(options)) as held:
+            yield held
+    finally:
+        await _run(close_clients(client._finished_clients(section), is_used_by_context))
 
 
 class _Block(BaseBlock):
@@ -456,10 +459,11 @@ class _Block(BaseBlock):
 
     def __call__(self, work: Function) -> Function:
         self._mark_used()
+        create = self._create  # cloudpickle copies what `locked` refers to.
 
         @functools.wraps(work)
         async def locked(*args: Any, **keywords: Any) -> Any:
-            async with self._create():
+            async with create():
                 return await work(*args, **keywords)
 
         return cast(Function, locked)

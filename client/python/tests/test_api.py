@@ -149,7 +149,7 @@ class ApiTest(unittest.TestCase):
 
     def test_pickling_says_what_to_pass_instead(self) -> None:
         with self.client.lock("a") as lock, self.client.lease("b", ttl=60) as lease:
-            for value, advice in ((self.client, "create_client"), (lock, "lock.token"), (lease, "restore_lease")):
+            for value, advice in ((lock, "lock.token"), (lease, "restore_lease")):
                 self.assertRaisesRegex(TypeError, advice, pickle.dumps, value)
 
     def test_candidate_logs_why_it_cannot_campaign(self) -> None:
