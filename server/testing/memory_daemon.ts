@@ -22,6 +22,7 @@ import { NO_AUTHENTICATION } from "../auth/access.ts";
 import { Administration } from "../session/administration.ts";
 import { Leases } from "../session/leases/leases.ts";
 import { Sessions } from "../session/sessions.ts";
+import { INTERNAL_REQUEST_ID } from "../lock/commands.ts";
 import { Store } from "../store/store.ts";
 
 export const SERVER_NAME = "test-server";
@@ -40,9 +41,13 @@ const HEALTH = {
 
 export class MemoryDaemon {
   /** Works like the client's clock, so both agree under fake timers that replace only `Date`. */
+  readonly #systemNow = suspendAwareClock(SYSTEM_CLOCK.now, SYSTEM_CLOCK.wallMs);
+  #advancedMs = 0;
+  /** How far the wall clock of the latest job's caller was ahead of the system's. */
+  #callerAheadMs = 0;
   readonly #clock = new BatchClock({
-    ...SYSTEM_CLOCK,
-    now: suspendAwareClock(SYSTEM_CLOCK.now, SYSTEM_CLOCK.wallMs),
+    now: () => this.#systemNow() + this.#advancedMs,
+    wallMs: () => SYSTEM_CLOCK.wallMs() + this.#callerAheadMs + this.#advancedMs,
   });
   readonly #timers = new Timers();
   readonly #sessions: Sessions;
@@ -106,6 +111,29 @@ export class MemoryDaemon {
   /** Drops every connection. The clients are notified in the next microtask. */
   disconnectAll(): void {
     this.#batch(() => this.#connections.destroyAll());
+  }
+
+  /** Moves both clocks forward, and renews the locks of connected clients, as the clients would have. */
+  advance(ms: number): void {
+    this.#batch(() => {
+      this.#advancedMs += ms;
+      const now = this.#clock.now();
+      for (const { id: session, listener, locks } of this.#sessions.all()) {
+        if (!listener) continue;
+        for (const { id: lock, state } of locks.requests.values()) {
+          if (state !== "held") continue;
+          this.#sessions.store.table.renew({ session, request: INTERNAL_REQUEST_ID, lock }, now);
+        }
+      }
+      clearTimeout(this.#timer);
+      this.#tick();
+    });
+  }
+
+  /** Sets the wall clock to a caller's, which may be fake, plus the advanced time. Returns that sum. */
+  followWallClock(callerWallMs: number): number {
+    this.#callerAheadMs = callerWallMs - SYSTEM_CLOCK.wallMs();
+    return callerWallMs + this.#advancedMs;
   }
 
   stop(): void {
