@@ -27,6 +27,7 @@ const VERSION_PLACES: readonly (readonly [path: RegExp, prefix: RegExp])[] = [
   [/^((client\/)?deno|package)\.json$/, /^ {2}"version": "/],
   [/^client\/protocol\/version\.ts$/, /SOFTWARE_VERSION = "/],
   [/^client\/python\//, /__version__ = "/],
+  [/\/pyproject\.toml$/, /^version = "|"distrilock-server==/],
   [/^client\/go\//, /\/client\/go v/],
   [/\/Chart\.yaml$/, /^(version|appVersion): /],
   [/\/Dockerfile$/, /image\.version="/],

@@ -14,7 +14,7 @@ const DENO_PACKAGE = `@deno/${platform}-${arch}${platform === "linux" ? "-glibc"
 export const DENO_BINARY = `${DENO_PACKAGE}/deno${platform === "win32" ? ".exe" : ""}`;
 
 /** Ignores the configuration of the user's project, and sets the runtime flag from our own `deno.json`. */
-const FLAGS = ["-qA", "--no-config", "--no-lock", "--no-npm", "--unstable-no-legacy-abort"];
+export const FLAGS = ["-qA", "--no-config", "--no-lock", "--no-npm", "--unstable-no-legacy-abort"];
 
 /** Deno is not installed, or cannot run on this system. */
 export class RuntimeUnavailableError extends Error {

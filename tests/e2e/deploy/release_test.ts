@@ -20,9 +20,9 @@ Deno.test("actionlint accepts the workflows", { ignore: !hasTool("actionlint") }
   await runProgram("actionlint", globSync(".github/workflows/*.yml", { cwd }), { cwd });
 });
 
-Deno.test("the clients' copies of the licence match the original", () => {
+Deno.test("the packages' copies of the licence match the original", () => {
   const read = (path: string) => Deno.readTextFileSync(`${cwd}${path}LICENSE`);
-  const packages = ["client/go/", "client/go/gocronlock/", "client/python/"];
+  const packages = ["client/go/", "client/go/gocronlock/", "client/python/", "tools/pypi/"];
   deepEqual(packages.filter((path) => read(path) !== read("")), []);
 });
 
