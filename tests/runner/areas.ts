@@ -152,7 +152,12 @@ export const AREAS: Readonly<Record<string, Area>> = {
   "deployment": { paths: ["deploy/", ".github/"], suites: [...deploy(""), "tests/e2e/lint/"] },
   "packaging": {
     paths: ["tools/", "package.json"],
-    suites: [...PACKAGES, ...deploy("compile platforms/ release set_release"), ...cli("node")],
+    suites: [
+      ...PACKAGES,
+      ...deploy("compile platforms/ release set_release"),
+      ...cli("node"),
+      ...clients("python_server"),
+    ],
   },
   "documentation": {
     paths: ["docs/", "README.md", "client/README.md"],

@@ -3,7 +3,6 @@ import { equal, match } from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 import { packed } from "../../../support/packed.ts";
 import { codeBlocks } from "../../../support/document_code.ts";
-import { runTool } from "../../../support/tools.ts";
 import { suiteForProcesses } from "./bundles.ts";
 import { checkOutcomes } from "./outcomes.ts";
 import { installedProject, type Project } from "./project.ts";
@@ -11,11 +10,8 @@ import { EMBEDDED_CASE_NAMES } from "./suite/suite.ts";
 import { openToolbox, runProgram } from "./toolbox.ts";
 
 const ROOT = fileURLToPath(new URL("../../../../", import.meta.url));
-const PYTHON = Deno.env.get("TEST_PYTHON") ?? "python3";
 
 const { node24, packages } = await openToolbox();
-const hasPytest = (await runTool(PYTHON, ["-c", "import pytest"]))?.code === 0;
-if (!hasPytest) console.warn("skipped: the pytest example requires TEST_PYTHON with pytest");
 
 let project: Project;
 
@@ -27,9 +23,7 @@ Deno.test.beforeAll(async () => {
   // esbuild keeps a worker open, which would count as a leak in a test.
   append("suite.js", suiteForProcesses("suite.ts"));
   const guide = Deno.readTextFileSync(`${ROOT}docs/guides/testing.md`);
-  for (const { text } of [...codeBlocks(guide, "js"), ...codeBlocks(guide, "python")]) {
-    append(fileNameIn(text), text);
-  }
+  for (const { text } of codeBlocks(guide, "js")) append(fileNameIn(text), text);
   const frozen = Deno.readTextFileSync(`${ROOT}tests/fixtures/examples/test_runners.md`);
   for (const { text } of codeBlocks(frozen, "js")) append(`frozen.${fileNameIn(text)}`, text);
 });
@@ -47,7 +41,7 @@ function append(name: string, text: string): void {
 
 function run(program: string, ...args: string[]): Promise<string> {
   const PATH = `${project.path}/node_modules/.bin:${Deno.env.get("PATH")}`;
-  const env = { PATH, NO_COLOR: "1", PYTHONPATH: `${ROOT}client/python` };
+  const env = { PATH, NO_COLOR: "1" };
   return runProgram(program, args, { cwd: project.path, env });
 }
 
@@ -121,8 +115,4 @@ Deno.test("the testing guide's Vitest examples pass, and so do the frozen ones",
 Deno.test("the testing guide's Jest example passes, and so does the frozen one", async () => {
   const report = await run("node", `${packages}/jest/bin/jest.js`, "--json", "locks.test.cjs");
   equal(JSON.parse(report).numPassedTests, 2);
-});
-
-Deno.test("the testing guide's pytest example passes", { ignore: !hasPytest }, async () => {
-  match(await run(PYTHON, "-B", "-m", "pytest", "test_locks.py"), /1 passed in/);
 });
