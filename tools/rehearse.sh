@@ -12,6 +12,9 @@ for tool in curl deno git go gpg helm jq java javadoc mvn node npm python3; do
   command -v $tool >/dev/null || missing+=("$tool")
 done
 if command -v python3 >/dev/null && ! python3 -c 'import ensurepip' 2>/dev/null; then missing+=(python3-venv); fi
+if command -v python3 >/dev/null && python3 -c 'import sys; sys.exit(sys.version_info >= (3, 10))'; then
+  missing+=(python3.10)
+fi
 if [[ ${#missing[@]} -gt 0 ]]; then
   echo "Cannot rehearse. Install these tools first: ${missing[*]}" >&2
   exit 69
@@ -150,6 +153,19 @@ project "the Python client"
 PIP_NO_INDEX=1 PIP_FIND_LINKS=$LOCAL_REGISTRIES sh -ec "$(first_block guides/python sh)"
 first_block guides/python python >main.py
 expect_token .venv/bin/python -I main.py
+
+project "the server from PyPI and its pytest fixture"
+python3 -m venv .venv
+# Only other people's packages come from PyPI, so our names cannot resolve to anyone else's.
+.venv/bin/pip download --dest others pytest "$LOCAL_REGISTRIES"/distrilock_server-*.whl
+rm -f others/distrilock_server-*
+PATH=$PWD/.venv/bin PIP_NO_INDEX=1 PIP_FIND_LINKS="$LOCAL_REGISTRIES others" /bin/sh -ec \
+  "$(grep '^pip install' "$clone/docs/installation.md") pytest"
+.venv/bin/distrilock --version | grep -F "$version"
+# shellcheck disable=SC2016
+expect_token .venv/bin/distrilock lock job -- sh -c 'echo token $DISTRILOCK_TOKEN'
+first_block guides/testing python >test_locks.py
+timeout 120 env PATH="$PWD/.venv/bin" pytest
 
 project "the Go client and its adapter"
 # Go fetches the modules from their tags, as the public proxy does.

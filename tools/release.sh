@@ -83,11 +83,14 @@ publish_npm() {
 
 build_python() {
   python_tool build --outdir "$out/python" client/python
+  python_tool build --wheel --outdir "$out/python" tools/pypi
 }
 
 check_python() {
   python_tool twine check --strict "$out"/python/*
-  python3 -m zipfile --list "$out"/python/*.whl | grep licenses/LICENSE || fail "The wheel lacks its licence."
+  for wheel in "$out"/python/*.whl; do
+    python3 -m zipfile --list "$wheel" | grep licenses/LICENSE || fail "${wheel##*/} lacks its licence."
+  done
 }
 
 prepare_python() {
@@ -100,7 +103,9 @@ publish_python() {
   if [[ $local_registries ]]; then
     cp "$out"/python/* "$local_registries/"
   else
-    python_tool twine upload --non-interactive --skip-existing "$out"/python/*
+    # The client's extra requires the server, so the server comes first.
+    python_tool twine upload --non-interactive --skip-existing "$out"/python/distrilock_server-*
+    python_tool twine upload --non-interactive --skip-existing "$out"/python/distrilock-*
   fi
 }
 

@@ -83,6 +83,10 @@ jobs:
         with:
           go-version: "1.26"
           cache: false
+      # Builds both Python distributions. The server's needs Python 3.10 or later.
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
       - run: tools/release.sh build && tools/release.sh check
       - uses: actions/upload-artifact@v4
         with:
