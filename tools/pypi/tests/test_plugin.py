@@ -31,6 +31,7 @@ def in_thread(function, *args):
 
 @pytest.fixture
 def early():
+    assert not connected.who("real")["held"]  # Only the session with production exists so far.
     return connected.acquire("early")
 
 def test_during(early, distrilock_server):
