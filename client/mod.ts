@@ -62,6 +62,9 @@ export type { Duration } from "./protocol/duration.ts";
 export type { ErrorCode } from "./protocol/codes.ts";
 export type {
   BackupSummary,
+  BlockedRequest,
+  Blocker,
+  BlockerCause,
   ClientProfile,
   CycleParty,
   EtcdMemberHealth,

@@ -204,6 +204,7 @@ export class Service {
   readonly #timerLoop: TimerLoop;
   readonly #sessions: Sessions;
   readonly #locks: LockCounters;
+  readonly #administration: Administration;
   readonly #operations: StoreCounters;
   /** See `JournalHost`. */
   readonly gate: OutputGate;
@@ -264,7 +265,7 @@ export class Service {
       batch,
       limits,
       jobs,
-      administration: this.#createAdministration(),
+      administration: this.#administration = this.#createAdministration(),
       history: this.#startHistory(),
       backups: new Backups({
         sessions,
@@ -665,7 +666,7 @@ export class Service {
     return {
       readiness,
       metrics: async (isVisible) => {
-        const census = this.#locks.census();
+        const census = this.#locks.census(this.#administration.blockers.streaks());
         await forEachInSlices(store.table.allRequests(), census.count, () => this.#context.poll.next());
         const jobs = this.#jobs.forMetrics(isVisible);
         return renderMetrics({ ...sources, health: this.#health.latest, jobs, census });

@@ -5,24 +5,26 @@
  */
 import type { EtcdMemberHealth, Health, PostgresHealth, ServerStatus } from "../protocol/messages.ts";
 import { compareActiveServers, RIVALS_ADVICE, rivalsText } from "./active_servers.ts";
+import { blockersText } from "./blockers_text.ts";
 import { EXIT_CODES, type ParsedArgs } from "./command.ts";
-import { age, describeCycle, layOut, printResult, table, type TableOptions } from "./output.ts";
+import { age, layOut, printResult, table, type TableOptions } from "./output.ts";
 import { QUERY_DEFAULTS, readServers, type Servers, withClientOf } from "./session.ts";
 
 /** Shows the status of the daemon and the health of its cluster. */
 export async function status(args: ParsedArgs): Promise<number> {
   const servers = readServers(args);
-  const [found, ownHealth] = await withClientOf(
+  const [found, ownHealth, nowMs] = await withClientOf(
     servers,
     { ...QUERY_DEFAULTS, comparesStores: true },
-    ({ administrator }) => Promise.all([administrator.status(), administrator.health()]),
+    (client) => Promise.all([client.administrator.status(), client.administrator.health(), client.now()]),
   );
   const health = await withRivals(ownHealth, servers);
   await printResult(args, { ...found, health }, (options) => {
     const sections = [
       summaryText(found, health, options),
       ...memberTables(health, options),
-      findingsText(health) + cyclesText(found),
+      findingsText(health),
+      blockersText(found, nowMs),
       recoveryText(found),
     ];
     return sections.filter((text) => text !== "").join("\n");
@@ -39,11 +41,6 @@ async function withRivals(health: Health, servers: Servers): Promise<Health> {
   return { ...health, state: "degraded", problems: [problem, ...health.problems] };
 }
 
-function cyclesText({ cycles = [] }: ServerStatus): string {
-  return cycles.map(({ waiters }) => describeCycle(waiters.map((party) => ({ name: party.name, party }))))
-    .join("");
-}
-
 function recoveryText({ recovery }: ServerStatus): string {
   if (!recovery) return "";
   const { at, cause, resumesIn, jobsResumeIn = 0, message, reserved = [], reservedCount = 0 } = recovery;
@@ -58,7 +55,8 @@ function recoveryText({ recovery }: ServerStatus): string {
 }
 
 function summaryText(found: ServerStatus, health: Health, { isWide, width }: TableOptions): string {
-  const { counts, limits, uptime, draining, recovery: _recovery, cycles: _cycles, ...plain } = found;
+  const { counts, limits, uptime, draining, recovery: _recovery, cycles: _cycles, ...rest } = found;
+  const { blockers: _blockers, blockerCount: _blockerCount, ...plain } = rest;
   const { state, failuresTolerated } = health;
   const rows: Record<string, unknown> = {
     ...plain,

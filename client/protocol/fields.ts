@@ -29,6 +29,7 @@ export interface Values extends Records, Record<NumberType, number>, Record<Stri
   cancelledState: CancelledState;
   outcome: JobOutcome;
   runState: JobRun["outcome"];
+  blockerCause: BlockerCause;
   jobStatus: Job["status"];
   recoveryCause: RecoveryCause;
   healthState: Health["state"];
@@ -87,6 +88,8 @@ export interface Records {
   party: Party;
   cycleParty: CycleParty;
   waitCycle: WaitCycle;
+  blocker: Blocker;
+  blockedRequest: BlockedRequest;
   nameState: NameState;
   valueBlock: ValueBlock;
   fenced: Fenced;
@@ -194,6 +197,55 @@ export interface CycleParty extends Party {
 /** Requests that have waited for each other for a while, and are probably deadlocked. */
 export interface WaitCycle {
   readonly waiters: readonly CycleParty[];
+}
+
+/**
+ * What is in the way. `slots` is a full semaphore, `limit` an operator's limit that a request exceeds,
+ * `pause` a recovery's pause, and `external` another program's lock file. `hidden` is on a name that you may
+ * not read.
+ */
+export type BlockerCause =
+  | "holder"
+  | "slots"
+  | "minimum-hold"
+  | "reservation"
+  | "limit"
+  | "pause"
+  | "external"
+  | "cycle"
+  | "hidden";
+
+/** What requests are stuck behind, directly or through other waiters. Times are Unix milliseconds. */
+export interface Blocker {
+  readonly cause: BlockerCause;
+  /** Up to 8 of the names that are in the way. Empty for a cycle. */
+  readonly names: readonly string[];
+  /** The holder of the first name. For a semaphore, one of its holders. */
+  readonly holder?: Party;
+  /** The size of a semaphore. */
+  readonly slots?: number;
+  /** An operator's limit, if that is in the way. */
+  readonly limit?: number;
+  readonly limitedAt?: number;
+  readonly limitedBy?: string;
+  /** The waits of a cycle that you may read. */
+  readonly cycle?: readonly CycleParty[];
+  /** When the first of the requests began to wait. */
+  readonly since: number;
+  readonly waitingCount: number;
+  /** How many requests have failed as busy or timed out. A client that retries counts each time. */
+  readonly refusedCount: number;
+  /** Up to 8 requests. Each waiter is followed by those that it blocks, and the refused ones come last. */
+  readonly requests: readonly BlockedRequest[];
+}
+
+/** A request behind a {@link Blocker}. */
+export interface BlockedRequest extends Party {
+  readonly name: string;
+  /** How many other waiters are between the request and the blocker. */
+  readonly depth: number;
+  /** When the request was turned away. Absent while it waits. */
+  readonly refusedAt?: number;
 }
 
 /** A lock whose holder waits for a nested request before it releases the lock. */
@@ -560,6 +612,9 @@ export interface ServerStatus {
   readonly recovery?: RecoveryStatus | undefined;
   /** Absent if there are none. */
   readonly cycles?: readonly WaitCycle[] | undefined;
+  /** The first 32 blockers of the names that the caller may read. Absent if there are none. */
+  readonly blockers?: readonly Blocker[] | undefined;
+  readonly blockerCount?: number | undefined;
   readonly counts: {
     readonly connections: number;
     /** The number of all sessions, including detached ones. */

@@ -117,3 +117,7 @@ export const FLOOR_MAX = 2 ** 52;
  * blocks others for this long.
  */
 export const GRACE_MS_DEFAULT = 30_000;
+
+/** The most blockers in a response, and the most requests and names that each of them lists. */
+export const BLOCKERS_MAX = 32;
+export const BLOCKED_REQUESTS_MAX = 8;

@@ -472,6 +472,13 @@ export const OPERATIONS = {
       names: "explainedName[]",
     },
   },
+  /** Lists what requests are stuck behind. */
+  blockers: {
+    fields: { prefix: "prefix" },
+    defaults: { prefix: "" },
+    permission: "read",
+    response: { blockers: "blocker[]", blockerCount: "count" },
+  },
   /** Lists the names that are held, awaited or limited, in order of the names. */
   list: {
     fields: {
@@ -557,6 +564,8 @@ export const OPERATIONS = {
       draining: "flag",
       recovery: "recovery?",
       cycles: "waitCycle[]?",
+      blockers: "blocker[]?",
+      blockerCount: "count?",
       counts: "counts",
       limits: "numbers",
     },
@@ -687,6 +696,21 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
   party: PARTY,
   cycleParty: { ...PARTY, name: "text" },
   waitCycle: { waiters: "cycleParty[]" },
+  blocker: {
+    cause: "blockerCause",
+    names: "text[]",
+    holder: "party?",
+    slots: "count?",
+    limit: "count?",
+    limitedAt: "time?",
+    limitedBy: "text?",
+    cycle: "cycleParty[]?",
+    since: "time",
+    waitingCount: "count",
+    refusedCount: "count",
+    requests: "blockedRequest[]",
+  },
+  blockedRequest: { ...PARTY, name: "text", depth: "count", refusedAt: "time?" },
   nameState: NAME_STATE,
   valueBlock: { text: "text", valid: "flag" },
   fenced: { name: "text", token: "token", slot: "count?", value: "valueBlock?" },

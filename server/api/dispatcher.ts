@@ -37,7 +37,7 @@ type RequestOf<O> = Extract<CheckedRequest, { readonly op: O }>;
 export type Call =
   | JobRequest
   | RequestOf<"history" | "top" | "overview" | "backup" | "restore">
-  | RequestOf<"sessions" | "kick" | "status" | "health" | "drain">
+  | RequestOf<"sessions" | "kick" | "status" | "blockers" | "health" | "drain">
   | RequestOf<"addServer" | "removeServer" | "resumeGrants" | "setLimit" | "clearLimit">;
 
 /** The requests that are audited before they run. The other administrative operations audit their outcome. */
@@ -193,6 +193,10 @@ export class Dispatcher {
         return administration.kick(caller, request);
       case "status":
         return administration.status(caller);
+      case "blockers": {
+        const mayRead = visibleTo(caller.access);
+        return administration.blockers.list((name) => name.startsWith(request.prefix) && mayRead(name));
+      }
       case "health":
         return administration.health();
       case "addServer":

@@ -32,6 +32,7 @@ const VERBS: Readonly<Partial<Record<Operation, string>>> = {
   top: "read the history of",
   overview: "read the history of",
   jobs: "list jobs",
+  blockers: "list the blockers of",
   registerJob: "register job",
   pauseJob: "pause job",
   resumeJob: "resume job",

@@ -88,7 +88,7 @@ import {
   refuseLimit,
   refuseSlots,
 } from "./slots.ts";
-import { type Cycle, findCycle, passesWaiters } from "./wait_graph.ts";
+import { type Cycle, type CycleStep, findCycle, passesWaiters } from "./wait_graph.ts";
 import { YieldNotices } from "./yield_notices.ts";
 
 /** Options of a lock table. */
@@ -248,10 +248,15 @@ export class LockTable {
 
   /** Describes the cycles that have lasted, and are probably deadlocks [P-196]. */
   lastingCycles(now: number): WaitCycle[] {
-    if (this.nestedWaits.size === 0 && this.#ownedWaitCount === 0) return [];
-    return this.nestedWaits.lastingCycles(this.resources.awaitedSemaphores(), now).map((steps) => {
+    return this.lastingCycleSteps(now).map((steps) => {
       return { waiters: describeCycle(steps.slice(0, CYCLE_PARTIES_MAX), this.#epochMs()) };
     });
+  }
+
+  /** Returns the waits of the {@link lastingCycles}. */
+  lastingCycleSteps(now: number): (readonly CycleStep[])[] {
+    if (this.nestedWaits.size === 0 && this.#ownedWaitCount === 0) return [];
+    return this.nestedWaits.lastingCycles(this.resources.awaitedSemaphores(), now);
   }
 
   // Sessions

@@ -6,9 +6,10 @@
 import type { ErrorCode, Fault } from "../../client/protocol/codes.ts";
 import { LOSS_OUTCOMES } from "../../client/protocol/history.ts";
 import type { LockKind, LossReason } from "../../client/protocol/messages.ts";
-import { compatible, type Mode, MODES } from "../../client/protocol/modes.ts";
+import { type Mode, MODES } from "../../client/protocol/modes.ts";
 import { ERRNO, lockRefused } from "../../ffi/errno.ts";
 import type { FileStatus, LockFileCalls, LockType, OpenMode } from "../../ffi/file_calls.ts";
+import type { Streak } from "../lock/blocking/turned_away.ts";
 import type { RefusedCommand, TableObserver } from "../lock/observer.ts";
 import { assert } from "../runtime/assert.ts";
 import type { Clock } from "../runtime/clock.ts";
@@ -91,12 +92,6 @@ export interface Census {
   readonly oldestMs: number[];
 }
 
-/** A request that was refused because its name was in use, or that timed out. */
-interface TurnedAway {
-  readonly atMs: number;
-  readonly mode: Mode;
-}
-
 /**
  * Counts what happens in the lock table. A lock on several names counts once, in the class of its first name.
  * A lock that is only kept for its minimum hold does not count.
@@ -119,8 +114,6 @@ export class LockCounters implements TableObserver {
   readonly #classes: NameClasses;
   readonly #clock: Clock;
   readonly #results: Readonly<Record<Result, Float64Array>>;
-  /** The latest such request for each of the table's resources. */
-  readonly #turnedAway = new WeakMap<object, TurnedAway>();
 
   constructor(clock: Clock, classes: NameClasses = new NameClasses([])) {
     this.#clock = clock;
@@ -143,9 +136,9 @@ export class LockCounters implements TableObserver {
 
   /**
    * Starts a count of the current locks and waits, which include conversions. Pass each request to `count`.
-   * `blocking` has the locks that have turned a request away, with their age when they last did so.
+   * `blocking` has the obstacles of `streaks`, with their age when they last turned a request away.
    */
-  census(): Readonly<Record<"held" | "waiting" | "blocking", Census>> & {
+  census(streaks: readonly Streak[]): Readonly<Record<"held" | "waiting" | "blocking", Census>> & {
     count(request: LockRequest): void;
   } {
     const empty = () => ({ counts: this.cells.map(() => 0), oldestMs: this.cells.map(() => 0) });
@@ -155,17 +148,16 @@ export class LockCounters implements TableObserver {
       counts[cell]!++;
       oldestMs[cell] = Math.max(oldestMs[cell]!, untilMs - sinceMs);
     };
-    const count = ({ command, kind, entry, entries, state, sinceMs, conversion, isKept }: LockRequest) => {
+    const count = ({ command, kind, entry, state, sinceMs, conversion, isKept }: LockRequest) => {
       if (isKept || state === "ended") return;
       add(state === "held" ? held : waiting, this.#cellOf(command, kind, entry.mode), sinceMs);
       if (conversion) add(waiting, this.#cellOf(command, kind, conversion.mode), conversion.sinceMs);
-      if (state !== "held") return;
-      for (const { resource, mode } of entries) {
-        const refused = this.#turnedAway.get(resource);
-        if (!refused || refused.atMs < sinceMs || compatible(mode, refused.mode)) continue;
-        add(blocking, this.#cellOf(command, kind, entry.mode), sinceMs, refused.atMs);
-      }
     };
+    for (const { obstacle, sinceMs, refusals } of streaks) {
+      const { waiter, atMs } = refusals.at(-1)!;
+      const { command, kind, entry } = obstacle.entries[0]?.request ?? requestOf(waiter);
+      add(blocking, this.#cellOf(command, kind, entry.mode), sinceMs, atMs);
+    }
     return { held, waiting, blocking, count };
   }
 
@@ -187,7 +179,7 @@ export class LockCounters implements TableObserver {
   }
 
   onEnd(waiter: Waiter, ending: Ending): void {
-    if (waiter.state !== "held") this.#noteFailedWait(waiter, ending);
+    if (ending.outcome === "deadlock") this.#countDeadlock(waiter);
     if (waiter instanceof Conversion) {
       this.conversions[resultOfWait(ending)]++;
       return;
@@ -200,15 +192,9 @@ export class LockCounters implements TableObserver {
     if (loss) this.losses[KINDS.indexOf(kind)]![loss]++;
   }
 
-  #noteFailedWait(waiter: Waiter, { outcome }: Ending): void {
-    if (outcome === "deadlock") {
-      const className = this.#classes.names[this.#classes.of(requestOf(waiter).command.names[0]!)]!;
-      this.deadlocks.set(className, this.deadlocks.get(className)! + 1);
-    }
-    if (waiter instanceof Conversion || (outcome !== "busy" && outcome !== "timed-out")) return;
-    for (const { resource, mode } of waiter.entries) {
-      this.#turnedAway.set(resource, { atMs: this.#clock.now(), mode });
-    }
+  #countDeadlock(waiter: Waiter): void {
+    const className = this.#classes.names[this.#classes.of(requestOf(waiter).command.names[0]!)]!;
+    this.deadlocks.set(className, this.deadlocks.get(className)! + 1);
   }
 
   #cellOf({ names }: Pick<Acquire, "names">, kind: LockKind | undefined, mode: Mode): number {

@@ -298,7 +298,7 @@ export const METRICS: readonly Metric[] = [
     name: "blocking_hold_seconds",
     type: "gauge",
     labels: ["class", "kind"],
-    help: "The greatest age at which a lock that is still held has made a request fail as busy or time out.",
+    help: "The greatest age at which a current blocker has made a request fail as busy or time out.",
     read: (sources) => oldest(sources, "blocking"),
   },
   {

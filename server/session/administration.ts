@@ -9,6 +9,7 @@ import { callerText } from "../auth/access.ts";
 import { visibleCycles, visibleTo } from "../auth/redaction.ts";
 import type { SessionLocks } from "../lock/request.ts";
 import { inBatch, Refusal, refuse } from "../runtime/refusal.ts";
+import { BlockerSummary } from "./blocker_summary.ts";
 import { auditFields, type Caller } from "./session.ts";
 import type { Sessions } from "./sessions.ts";
 
@@ -46,10 +47,12 @@ export interface SessionPage {
 }
 
 export class Administration {
+  readonly blockers: BlockerSummary;
   readonly #options: AdministrationOptions;
   readonly #startMs: number;
 
   constructor(options: AdministrationOptions) {
+    this.blockers = new BlockerSummary(options.sessions);
     this.#options = options;
     this.#startMs = options.sessions.clock.now();
   }
@@ -113,6 +116,7 @@ export class Administration {
     const { sessions, daemon, connectionCount } = this.#options;
     const { store, clock } = sessions;
     const cycles = visibleCycles(store.table.lastingCycles(clock.now()), caller.access);
+    const blocked = this.blockers.list(visibleTo(caller.access));
     return {
       ...daemon,
       via: caller.forwarding?.standby.name,
@@ -121,6 +125,7 @@ export class Administration {
       draining: sessions.drain.remainingMs(caller) !== undefined,
       recovery: this.#recoveryStatus(caller),
       ...cycles.length > 0 && { cycles },
+      ...blocked.blockerCount > 0 && blocked,
       counts: {
         connections: connectionCount(),
         sessions: sessions.size,

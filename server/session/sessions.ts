@@ -368,7 +368,7 @@ export class Sessions {
     if ("request" in effect) session.responded(effect.request);
     // The most frequent responses reveal nothing about other clients.
     if (effect.type === "granted" || effect.type === "released") return session.listener?.onEffect(effect);
-    const visible = redact(mapParties(effect, this.#withGrace), session.access);
+    const visible = redact(mapParties(effect, this.withGrace), session.access);
     if (visible.type === "yield") return this.watches.notifyYield(visible, this.clock.now());
     const isBrief = visible.type === "refused" &&
       this.#unsentBytes(session.id) > BRIEF_FRACTION * this.#options.limits.outputBytesMax;
@@ -506,7 +506,7 @@ export class Sessions {
   };
 
   /** Adds `detachedUntil` to a holder or waiter. The store does not know which sessions are detached. */
-  readonly #withGrace = (party: Party): Party => {
+  readonly withGrace = (party: Party): Party => {
     const { state, dueMs = 0 } = this.#sessions.get(party.session as SessionId) ?? {};
     if (state !== "detached") return party;
     return { ...party, detachedUntil: Math.round(epochMsOf(this.clock) + dueMs) };

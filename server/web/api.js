@@ -3,6 +3,7 @@
  *
  * @module
  */
+/** @import { Blocker } from "../../client/protocol/messages.ts" */
 /** @import { ServerStatus, ErrorBody, Health, Job, Party } from "../../client/protocol/messages.ts" */
 /** @import { HistoryPage, SessionState, NameReport, TopPage } from "../../client/protocol/messages.ts" */
 /** @import { HistoryOverview } from "../../client/protocol/messages.ts" */
@@ -192,6 +193,11 @@ export class Api {
       if (!(error instanceof ApiError)) throw error;
       return [];
     }
+  }
+
+  /** @returns {Promise<{ readonly blockers: readonly Blocker[], readonly blockerCount: number }>} */
+  async blockers() {
+    return await this.#request("v1/blockers");
   }
 
   /** @returns {Promise<Job[]>} */

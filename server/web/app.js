@@ -84,10 +84,7 @@ class Page {
       api,
       board,
       onChange: () => this.#changed(),
-      onEvent: (event) => {
-        this.#feed.add(event, this.#now());
-        this.#summary.record(event, this.#now());
-      },
+      onEvent: (event) => this.#feed.add(event, this.#now()),
     });
     this.#summary = new BlockerSummary({ api, board, onOpen });
     this.#locks = new LockTable({ board, onOpen, onTurn });
@@ -166,7 +163,6 @@ class Page {
     if (phase === "live" && this.#phase !== "live") {
       this.#poll();
       this.#history.loadRecent();
-      this.#summary.loadRetries(this.#now());
       // The list turned out to be truncated, so an earlier search must be repeated on the server.
       if (isTruncated && new NamePattern(this.#search.value).prefix !== prefix) this.#onSearch();
     }
@@ -311,7 +307,7 @@ class Page {
     const scope = this.#scope;
     this.#identity.show();
     const jobCount = this.#jobs.show(now);
-    const stuckCount = this.#summary.show({
+    const stuck = this.#summary.show({
       now,
       isLoaded: isLoaded && prefix === "",
       isCurrent: this.#hasPolled && !isStale && !this.#store.isDown && this.#caveat === "",
@@ -324,11 +320,12 @@ class Page {
     this.#sessions.show(now);
     const { heldCount: held, waitingCount: waiting } = this.#board;
     this.#numbers.show(isLoaded && !isTruncated ? { held, waiting } : undefined, this.#statistics);
-    this.#drawDaemon(stuckCount, jobCount);
+    this.#drawDaemon(stuck, jobCount);
   }
 
   /** Why the page cannot say that all is well, although the locks are up to date. Empty if it can. */
   get #caveat() {
+    if (this.#summary.isOutdated) return "The blocked requests cannot be loaded";
     if (this.#jobs.isOutdated) return "The jobs cannot be loaded, so a failed one may be missing";
     if (this.#health.isOutdated) return "The health of the servers cannot be loaded";
     // With that permission, the health report has the same warning.
@@ -373,13 +370,13 @@ class Page {
   }
 
   /**
-   * @param {number} stuckCount
+   * @param {string} stuck Describes the blocked requests, if there are any.
    * @param {number} jobCount
    */
-  #drawDaemon(stuckCount, jobCount) {
+  #drawDaemon(stuck, jobCount) {
     const status = this.#status;
     const name = status?.server ?? "distrilock";
-    const counts = [stuckCount > 0 && `${stuckCount} stuck`, jobCount > 0 && plural(jobCount, "job alert")];
+    const counts = [stuck, jobCount > 0 && plural(jobCount, "job alert")];
     const title = [...counts.filter(Boolean), name].join(" · ");
     if (document.title !== title) document.title = title;
     const daemon = byId("daemon", HTMLElement);

@@ -19,7 +19,6 @@ import history from "./history.js" with { type: "text" };
 import historyText from "./history_text.js" with { type: "text" };
 import identity from "./identity.js" with { type: "text" };
 import limitForm from "./limit_form.js" with { type: "text" };
-import retries from "./retries.js" with { type: "text" };
 import route from "./route.js" with { type: "text" };
 import timeline from "./timeline.js" with { type: "text" };
 import jobs from "./jobs.js" with { type: "text" };
@@ -65,7 +64,6 @@ export const ASSETS: ReadonlyMap<string, Asset> = new Map([
   asset("/web/history_text.js", historyText),
   asset("/web/identity.js", identity),
   asset("/web/limit_form.js", limitForm),
-  asset("/web/retries.js", retries),
   asset("/web/route.js", route),
   asset("/web/timeline.js", timeline),
   asset("/web/jobs.js", jobs),

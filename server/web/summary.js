@@ -1,17 +1,14 @@
 /**
- * The summary at the top of the web UI, which shows stuck requests and the holders that block them.
+ * The summary at the top of the web UI, which shows what the server says requests are stuck behind [P-209].
  *
  * @module
  */
-/** @import { Party } from "../../client/protocol/messages.ts" */
+/** @import { BlockedRequest, Blocker } from "../../client/protocol/messages.ts" */
 /** @import { Api } from "./api.js" */
-/** @import { Blocker, Queue } from "./board.js" */
-/** @import { Board, BoardEvent } from "./board.js" */
+/** @import { Board } from "./board.js" */
 import { ApiError, FIRST_LOCK } from "./api.js";
-import { findBlockers, LINES_MAX } from "./board.js";
 import { bindCopyButton, byId, element, nameButton, replaceAll, setText } from "./element.js";
-import { isLimitChange, timeSeenFrom } from "./history_text.js";
-import { Retries, RETRY_PAUSE_MS_MAX } from "./retries.js";
+import { timeSeenFrom } from "./history_text.js";
 import {
   expiryOf,
   formatCount,
@@ -29,8 +26,11 @@ const BLOCKERS_MAX = 3;
 const NAMES_MAX = 3;
 /** Waits this long are highlighted as urgent. Shorter waits may be normal queueing. */
 const URGENT_MS = 60_000;
-/** How many entries of the history are searched for retries. */
-const ENTRIES_MAX = 500;
+/** @type {Partial<Record<Blocker["cause"], string>>} */
+const ADVICE = {
+  cycle: "Each holds a lock that another is waiting for. If no request times out, break one of the locks.",
+  reservation: "Its former holder may still be working, because the store was recovered or restored.",
+};
 
 export class BlockerSummary {
   #api;
@@ -38,7 +38,9 @@ export class BlockerSummary {
   #onOpen;
   /** @type {readonly Blocker[]} */
   #blockers = [];
-  #retries = new Retries();
+  #blockerCount = 0;
+  /** Whether the last poll has failed. */
+  isOutdated = false;
   /** Whether the key may run the example command. @type {boolean | undefined} */
   #mayLock;
   #drawn = "";
@@ -62,54 +64,24 @@ export class BlockerSummary {
 
   /** Discards the data, after the access key has changed. */
   reset() {
-    this.#retries.clear();
+    this.#blockers = [];
+    this.#blockerCount = 0;
+    this.isOutdated = false;
     this.#mayLock = undefined;
   }
 
-  /**
-   * @param {BoardEvent} event
-   * @param {number} atMs by the daemon's clock
-   */
-  record(event, atMs) {
-    this.#retries.record(event, atMs);
-  }
-
-  /**
-   * Loads the requests that gave up just before the page went live, if the server keeps a history.
-   *
-   * @param {number} now
-   */
-  async loadRetries(now) {
-    try {
-      const query = { since: Math.round(now) - RETRY_PAUSE_MS_MAX, notable: "true", limit: ENTRIES_MAX };
-      for (const entry of (await this.#api.history(query)).entries) {
-        const { name, session, request, mode, kind, client = {}, requested, granted, ended } = entry;
-        // A request that does not wait causes no event, so it must not count here either.
-        if (ended === undefined || entry.outcome === "busy" || isLimitChange(entry)) continue;
-        // The history does not record `take`, but a request that a limit has affected takes a slot or more.
-        const slots = entry.blocker?.limit !== undefined && { take: 1 };
-        const party = { session, request, mode, client, since: requested, ...kind && { kind }, ...slots };
-        this.record({ event: granted === undefined ? "abandoned" : "granted", name, party }, ended);
-      }
-    } catch (error) {
-      if (!(error instanceof ApiError)) throw error;
-    }
-  }
-
-  /**
-   * Marks the displayed names for refetching. List responses omit external holders, and renewals and
-   * disconnects produce no events.
-   */
   async poll() {
-    for (const { names, queues } of this.#blockers.slice(0, BLOCKERS_MAX)) {
-      for (const name of names.slice(0, NAMES_MAX)) this.#board.markStale(name);
-      for (const { name } of queues.slice(0, NAMES_MAX)) this.#board.markStale(name);
-    }
     try {
+      ({ blockers: this.#blockers, blockerCount: this.#blockerCount } = await this.#api.blockers());
       this.#mayLock ??= await this.#api.allows("acquire", FIRST_LOCK);
+      this.isOutdated = false;
     } catch (error) {
-      // The follower reports the failure.
       if (!(error instanceof ApiError)) throw error;
+      this.isOutdated = true;
+    }
+    // Renewals and disconnects cause no events, and the table should agree with the summary.
+    for (const { names } of this.#blockers.slice(0, BLOCKERS_MAX)) {
+      for (const name of names.slice(0, NAMES_MAX)) this.#board.markStale(name);
     }
   }
 
@@ -120,23 +92,21 @@ export class BlockerSummary {
    * @param {boolean} state.isCurrent Whether the board matches the store, and the alerts are known.
    * @param {boolean} state.hasAlerts Whether a job or the cluster needs attention.
    * @param {string} state.scope Which names the board covers, as a phrase, or "" for all.
-   * @returns {number} how many requests are stuck
+   * @returns {string} the blocked requests for the page's title, or ""
    */
   show({ now, isLoaded, isCurrent, hasAlerts, scope }) {
     const { size, heldCount, waitingCount, pausedCount } = this.#board;
-    // The search also forgets old retries, so it runs even if its result is not shown.
-    const blockers = this.#findBlockers(now);
-    this.#blockers = isLoaded ? blockers : [];
-    const needsAttention = this.#blockers.length > 0 || hasAlerts;
+    const blockers = isLoaded ? this.#blockers : [];
+    const needsAttention = blockers.length > 0 || hasAlerts;
     const isWell = isLoaded && isCurrent && !needsAttention;
     this.#section.hidden = !needsAttention && !isWell;
     setText(this.#command, this.#api.firstLockCommand);
-    this.#draw(this.#blockers, now);
+    this.#draw(blockers, now);
     for (const time of this.#list.querySelectorAll("time")) {
       const { since, until } = time.dataset;
       setText(time, shortDuration(until === undefined ? now - Number(since) : Number(until) - now));
     }
-    this.#list.hidden = this.#blockers.length === 0;
+    this.#list.hidden = blockers.length === 0;
     this.#healthy.hidden = !isWell;
     this.#first.hidden = !isWell || size > 0 || !this.#mayLock;
     const verdict = size === 0 ? "Nothing is locked" : "No stuck requests";
@@ -144,15 +114,9 @@ export class BlockerSummary {
     const waits = waitingCount === 0 ? "no waiters" : `${plural(waitingCount, "request")} waiting`;
     const paused = pausedCount === 0 ? "" : `, ${plural(pausedCount, "semaphore")} paused`;
     setText(this.#subtitle, size === 0 ? "" : `${plural(heldCount, "lock")} held, ${waits}${paused}.`);
-    return this.#blockers.reduce((sum, blocker) => sum + blocker.count, 0);
-  }
-
-  /** @param {number} now */
-  #findBlockers(now) {
-    const blockers = findBlockers(this.#board, now);
-    const named = new Set(blockers.flatMap(({ names }) => names));
-    const retried = this.#retries.blockers(this.#board, now);
-    return [...blockers, ...retried.filter(({ names }) => !names.some((name) => named.has(name)))];
+    const stuckCount = blockers.reduce((sum, blocker) => sum + blocker.waitingCount, 0);
+    if (stuckCount > 0) return `${stuckCount} stuck`;
+    return blockers.length > 0 ? "Requests turned away" : "";
   }
 
   /**
@@ -161,17 +125,15 @@ export class BlockerSummary {
    */
   #draw(blockers, now) {
     const shown = blockers.slice(0, BLOCKERS_MAX).map((blocker) => {
-      return { ...blocker, isUrgent: blocker.cycle.length > 0 || blocker.oldestMs <= now - URGENT_MS };
+      return { ...blocker, isUrgent: blocker.cause === "cycle" || blocker.since <= now - URGENT_MS };
     });
-    const more = blockers.length - shown.length;
+    const more = shown.length === 0 ? 0 : this.#blockerCount - shown.length;
     const text = JSON.stringify([shown, more]);
     if (text === this.#drawn) return;
     this.#drawn = text;
     replaceAll(this.#list, [
       ...shown.map((blocker) => this.#blocker(blocker, now)),
-      more === 0
-        ? null
-        : element("li", { class: "hint" }, `${plural(more, "more blocker")} in the table below.`),
+      more === 0 ? null : element("li", { class: "hint" }, `${plural(more, "more blocker")}.`),
     ]);
   }
 
@@ -180,28 +142,20 @@ export class BlockerSummary {
    * @param {number} now
    */
   #blocker(blocker, now) {
-    const { cycle, queues, count, isUrgent, isRetried = false } = blocker;
-    const lines = linesOf(queues);
-    const shown = lines.slice(0, LINES_MAX);
+    const { cause, requests, waitingCount, isUrgent } = blocker;
+    const unlisted = waitingCount - requests.filter(({ refusedAt }) => refusedAt === undefined).length;
     const [subject, predicate] = titleOf(blocker);
     return element(
       "li",
       isUrgent ? { class: "urgent" } : {},
       element("h2", {}, element("span", {}, element("bdi", {}, subject), ` ${predicate}`)),
-      cycle.length > 0
-        ? element(
-          "p",
-          { class: "culprit" },
-          "Each holds a lock that another is waiting for. If no request times out, break one of the locks.",
-        )
-        : this.#facts(blocker, now),
+      cause in ADVICE ? element("p", { class: "culprit" }, ADVICE[cause] ?? "") : null,
+      blocker.names.length > 0 ? this.#facts(blocker, now) : null,
       element(
         "ol",
         { class: "line-up", "aria-label": "Blocked requests" },
-        ...shown.map((line) => this.#line(line, isRetried)),
-        count > shown.length
-          ? element("li", { class: "hint" }, `and ${formatCount(count - shown.length)} more`)
-          : null,
+        ...requests.map((request, index) => this.#line(request, requests.slice(0, index))),
+        unlisted > 0 ? element("li", { class: "hint" }, `and ${formatCount(unlisted)} more waiting`) : null,
       ),
     );
   }
@@ -210,16 +164,16 @@ export class BlockerSummary {
    * @param {Blocker} blocker
    * @param {number} now
    */
-  #facts({ holder, limit, names: held }, now) {
+  #facts({ cause, holder, limit, limitedAt = 0, limitedBy = "", names: held }, now) {
     const names = held.slice(0, NAMES_MAX).map((name) => element("span", {}, nameButton(name, this.#onOpen)));
     if (held.length > names.length) {
       names.push(element("span", { class: "hint" }, `${formatCount(held.length - names.length)} more`));
     }
     /** @type {[string, (Node | string)[]][]} */
-    const facts = [[limit ? "name" : "holds", names]];
-    if (limit) {
-      const setter = [element("bdi", {}, limit.by), `, ${timeSeenFrom(limit.at, now)}`];
-      facts.push([limit.slots === 0 ? "paused by" : "limited by", setter]);
+    const facts = [[limit !== undefined || cause === "pause" ? "name" : "holds", names]];
+    if (limit !== undefined) {
+      const setter = [element("bdi", {}, limitedBy), `, ${timeSeenFrom(limitedAt, now)}`];
+      facts.push([limit === 0 ? "paused by" : "limited by", setter]);
       if (holder) facts.push(["a holder", [element("bdi", {}, nameOf(holder))]]);
     }
     if (holder) {
@@ -246,17 +200,21 @@ export class BlockerSummary {
   }
 
   /**
-   * @param {Line} line
-   * @param {boolean} hasGivenUp
+   * @param {BlockedRequest} party
+   * @param {readonly BlockedRequest[]} earlier
    */
-  #line({ party, name, depth, behind }, hasGivenUp) {
+  #line(party, earlier) {
+    const { name, depth, refusedAt } = party;
+    const hasGivenUp = refusedAt !== undefined;
+    const ahead = earlier.findLast((other) => other.depth === depth - 1);
+    const behind = ahead && nameAndHostOf(ahead);
     const item = element(
       "li",
       {},
       element(
         "span",
         { class: "num" },
-        element("time", { "data-since": party.since }),
+        element("time", { "data-since": refusedAt ?? party.since }),
         hasGivenUp ? " ago" : null,
       ),
       element(
@@ -283,39 +241,25 @@ export class BlockerSummary {
  * @param {Blocker} blocker
  * @returns {[subject: string, predicate: string]}
  */
-function titleOf({ holder, limit, cycle, queues: [queue, ...others], count, isRetried }) {
-  if (cycle.length > 0) return [cycle.map(nameAndHostOf).join(" and "), "are deadlocked"];
-  if (queue && others.length === 0) {
-    const waiting = `with ${plural(queue.waits.length + queue.unknown, "request")} waiting`;
-    const effect = isRetried ? "and requests keep giving up" : waiting;
-    if (limit) return [queue.name, `is ${limitText(limit.slots)}, ${effect}`];
-    if (queue.slots !== undefined) return [queue.name, `has ${plural(queue.slots, "slot")}, ${effect}`];
+function titleOf(
+  { cause, holder, limit, slots, cycle = [], names: [name = ""], waitingCount, refusedCount },
+) {
+  if (cause === "cycle") {
+    const members = [...new Set(cycle.map(nameAndHostOf))];
+    return [
+      members.join(" and ") || "Other clients",
+      cycle.length === 1 ? "is deadlocked" : "are deadlocked",
+    ];
   }
-  const who = holder ? nameAndHostOf(holder) : "Another process";
-  return [who, isRetried ? "blocks requests that keep giving up" : `blocks ${plural(count, "request")}`];
-}
-
-/**
- * @typedef {object} Line
- * @property {Party} party
- * @property {string} name The requested name.
- * @property {number} depth
- * @property {string} [behind] The name's holder, if that holder is also waiting.
- */
-
-/**
- * Flattens the wait tree depth first, so that each waiter is followed by the requests it blocks.
- *
- * @param {readonly Queue[]} queues
- * @param {number} [depth]
- * @param {string} [behind]
- * @returns {Line[]}
- */
-function linesOf(queues, depth = 0, behind = undefined) {
-  return queues.flatMap(({ name, waits }) =>
-    waits.flatMap(({ party, holds }) => [
-      { party, name, depth, ...(behind === undefined ? {} : { behind }) },
-      ...linesOf(holds, depth + 1, nameAndHostOf(party)),
-    ])
-  );
+  const [waiting, refused] = [plural(waitingCount, "request"), plural(refusedCount, "request")];
+  const and = (/** @type {string} */ ifWaiting, /** @type {string} */ ifRefused) =>
+    [waitingCount > 0 && ifWaiting, refusedCount > 0 && ifRefused].filter(Boolean).join(" and ");
+  const counts = `with ${and(`${waiting} waiting`, `${refused} turned away`)}`;
+  if (limit !== undefined) return [name, `is ${limitText(limit)}, ${counts}`];
+  if (cause === "pause") return ["Grants", `are paused, ${counts}`];
+  if (cause === "reservation") return [name, `is reserved, ${counts}`];
+  if (cause === "minimum-hold") return [name, `is in a minimum hold, ${counts}`];
+  if (slots !== undefined) return [name, `has ${plural(slots, "slot")}, ${counts}`];
+  const unknown = cause === "external" ? "Another process" : "A lock that you may not read";
+  return [holder ? nameAndHostOf(holder) : unknown, and(`blocks ${waiting}`, `has turned away ${refused}`)];
 }

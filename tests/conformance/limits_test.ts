@@ -156,3 +156,20 @@ Deno.test("[P-206] a silent waiter is pinged, and is granted as soon as it respo
   await waiter.send({ id: 3, op: "ping" });
   ok((await waiter.response(2)).ok);
 });
+
+Deno.test("[P-209] [H-72] the native protocol, HTTP and status report the same blocker", async () => {
+  await using daemon = await startDaemon();
+  await using client = await connect(daemon.url);
+  await client.setLimit("api", 0);
+  equal(await client.tryAcquire("api", { slots: 2 }), null);
+  await using peer = await connectRaw(daemon, "tcp");
+  const { blockers } = await peer.request({ id: 2, op: "blockers" });
+  deepEqual(
+    [blockers.length, blockers[0].cause, blockers[0].names, blockers[0].refusedCount],
+    [1, "limit", ["api"], 1],
+  );
+  const rest = new RestPeer(daemon);
+  deepEqual((await rest.request("GET /v1/blockers")).body.blockers[0].requests[0].name, "api");
+  equal((await rest.request("GET /v1/blockers?prefix=other")).body.blockerCount, 0);
+  equal((await client.administrator.status()).blockers?.[0]?.limit, 0);
+});

@@ -287,6 +287,7 @@ async function exerciseNameRoutes(validator: ResponseValidator, peer: RestPeer):
   await peer.untilWaiting("x", 1);
   await validator.call("getName", "GET /v1/who?name=x");
   await validator.call("explainName", "GET /v1/explain?name=x");
+  await validator.call("listBlockers", "GET /v1/blockers");
   await validator.call("listNames", "GET /v1/names?prefix=x&limit=1");
   const { body: { sessions } } = await validator.call("listSessions", "GET /v1/sessions?limit=10");
   await validator.call("getHistory", "GET /v1/history?limit=1000");

@@ -241,6 +241,12 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
     response: "NameDetails",
     refusals: STORE,
   }),
+  operation("listBlockers", "GET /v1/blockers", {
+    summary: "List who is in the way",
+    description: "Returns the holders, limits and cycles behind which requests are stuck or keep giving up.",
+    parameters: ["prefix"],
+    response: "BlockerList",
+  }),
   operation("explainName", "GET /v1/explain", {
     summary: "Explain why a name is blocked",
     description: "Follows the chain of holders and waiters that starts at a name.",
@@ -550,6 +556,9 @@ const RESPONSE_TYPES: Schemas = {
   etcdRole: { enum: ["leader", "follower", "voter", "learner", "down"] },
   jobStatus: { enum: ["ok", "pending", "running", "failed", "overdue", "paused", "postdated"] },
   skipReason: { enum: ["succeeded", "exhausted", "missed", "deferred", "paused", "postdated"] },
+  blockerCause: {
+    enum: ["holder", "slots", "minimum-hold", "reservation", "limit", "pause", "external", "cycle", "hidden"],
+  },
   kind: { enum: ["lease", "job", "leader"] },
   historyOutcome: { enum: Object.keys(HISTORY_OUTCOMES) },
   periodState: { enum: ["running", "stopped", "crashed", "unknown"] },
@@ -625,6 +634,7 @@ function parameter(location: string, name: string, description: string, schema: 
 const NAMES: Readonly<Record<string, string>> = {
   party: "Party",
   cycleParty: "CycleParty",
+  blocker: "Blocker",
   nameState: "NameState",
   fenced: "GrantedName",
   valueBlock: "Value",
@@ -802,6 +812,7 @@ const SCHEMAS: Schemas = {
     capture: "Store `error`, which everyone who may read the job then sees",
   }),
   PauseJobResponse: response(OPERATIONS.pauseJob.response),
+  BlockerList: response(OPERATIONS.blockers.response),
   JobList: response(OPERATIONS.jobs.response),
   RemoveJobResponse: response(OPERATIONS.removeJob.response),
   BreakRequest: body("break"),

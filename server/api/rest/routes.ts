@@ -103,6 +103,7 @@ function decodeParams(indexes: ParamIndexes, values: readonly string[]): Record<
 /** The paths that accept query parameters. Their handlers validate them. */
 const WITH_QUERY = [
   "/v1/access",
+  "/v1/blockers",
   "/v1/events",
   "/v1/explain",
   "/v1/history",
@@ -237,6 +238,7 @@ function callRoutes({ dispatcher, sessions, statistics }: HttpContext): Routes {
     "GET /v1/history": fromQuery("history", ...typedInHistory),
     "GET /v1/overview": fromQuery("overview", ...typedInHistory),
     "GET /v1/top": fromQuery("top", ...typedInHistory),
+    "GET /v1/blockers": fromQuery("blockers"),
     "GET /v1/jobs": fromQuery("jobs"),
     "POST /v1/jobs/period": fromBody("jobPeriod"),
     "POST /v1/jobs/pause": fromQuery("pauseJob"),

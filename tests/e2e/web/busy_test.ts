@@ -1,7 +1,7 @@
 // The web UI on a busy server: kinds of locks, losses among many holds, and the overview.
 import { deepEqual, doesNotMatch, equal, ok } from "node:assert/strict";
 import type { Client } from "../../../mod.ts";
-import { STUCK_MS } from "../../../server/web/board.js";
+import { STUCK_MS } from "../../../server/lock/blocking/blockages.ts";
 import { RestPeer } from "../../support/daemon/rest_peer.ts";
 import { eventually, pause } from "../../support/eventually.ts";
 import { browserTests, PHONE } from "./fixture.ts";

@@ -88,13 +88,13 @@ test("names the holder that clients with a short wait keep giving up on", async 
   });
   try {
     const headline =
-      /^shop at app1 blocks requests that keep giving up holds ledger .* reason hung .* gave up on ledger/;
+      /^shop at app1 blocks 3 requests and has turned away \d+ requests holds ledger .* reason hung .* for ledger/;
     await tab.shows("#summary", headline);
     ok((await tab.page.title()).startsWith("3 stuck"));
     await tab.checkAccessibility();
     // A page that opens now does not have to watch for another ten seconds.
     const later = await visit();
-    await later.page.getByText("keep giving up").waitFor({ timeout: 5_000 });
+    await later.page.getByText("has turned away").waitFor({ timeout: 5_000 });
     await lock.release();
     await tab.shows("#summary", /^(No stuck requests|Nothing is locked)/);
     await tab.check();

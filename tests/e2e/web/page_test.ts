@@ -187,7 +187,7 @@ test("shows that a semaphore has too few free slots", async ({ daemon, client, v
   third.acquire("a").catch(ignoreOutcome);
   const tab = await visit();
   await tab.shows("#summary-list", /waits for a/);
-  await tab.shows("#summary-list h2", /^build has 2 slots, with 1 request waiting$/);
+  await tab.shows("#summary-list h2", /^build has 2 slots, with 2 requests waiting$/);
 });
 
 test("names the blocker of a path lock or conversion", async ({ daemon, client, visit }) => {
@@ -205,7 +205,7 @@ test("names the blocker of a path lock or conversion", async ({ daemon, client, 
   await tab.shows("body", /is waiting for a conversion of x/);
   await tab.shows(
     "#summary-list",
-    /^near .* blocks 2 requests holds x ?site\/a .*far-away .* holds docs since/,
+    /^near .* blocks 2 requests holds site\/a ?x .*far-away .* holds docs since/,
   );
 });
 

@@ -37,6 +37,7 @@ const HIGH_LIMITS = {
 
 export class SessionFixture implements Disposable {
   readonly timers = new Timers();
+  readonly administration: Administration;
   readonly #storeTimers = new Timers();
   readonly sessions: Sessions;
   readonly store: Store;
@@ -83,7 +84,7 @@ export class SessionFixture implements Disposable {
     this.dispatcher = new Dispatcher({
       ...context,
       jobs: new Jobs({ ...context, timers: this.timers, log: SILENT_LOG }),
-      administration: new Administration({
+      administration: this.administration = new Administration({
         ...context,
         daemon: { version: "1", server: "test", store: "memory", limits },
         health: { check: () => Promise.reject(new Error("not used")), forget: () => Promise.resolve(false) },

@@ -9,6 +9,9 @@ import {
   type Administrator,
   type AttemptOptions,
   type BackupSummary,
+  type BlockedRequest,
+  type Blocker,
+  type BlockerCause,
   type BreakOptions,
   type Client,
   type ClientOptions,
@@ -131,6 +134,7 @@ export interface Everything {
     WebSocketConstructor,
     WebSocketLike,
   ];
+  readonly blockers: readonly [BlockedRequest, Blocker, BlockerCause];
   readonly parties: readonly [CycleParty, ExplainedHolder, ExplainedWaiter, Party, PartyRef, SessionState];
   readonly names: readonly [
     ExplainedName,

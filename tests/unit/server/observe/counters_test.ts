@@ -32,8 +32,8 @@ function withoutZeros(counts: readonly (readonly [label: string, count: number])
 }
 
 /** Reads the metrics of a fixture. Counts are labelled by mode and class, or by result. */
-function metrics({ counters, table }: SessionFixture) {
-  const { held, waiting, blocking, count } = counters.census();
+function metrics({ counters, table, administration }: SessionFixture) {
+  const { held, waiting, blocking, count } = counters.census(administration.blockers.streaks());
   for (const request of table.allRequests()) count(request);
   const byCell = (read: (cell: number) => number | undefined) =>
     withoutZeros(
@@ -99,11 +99,11 @@ Deno.test("a hold counts as blocking only for requests that it has turned away",
   holder.acquire("x", { mode: "NL" });
   fixture.pass(5_000);
   const lock = holder.acquire("x");
-  fixture.pass(1_000);
+  fixture.pass(10_000);
   other.acquire("x", { wait: 100 });
   fixture.pass(100);
   fixture.pass(2_000);
-  deepEqual(metrics(fixture).blockingMs, { other: 1_100 });
+  deepEqual(metrics(fixture).blockingMs, { other: 10_100 });
 
   holder.release(lock);
   holder.acquire("x");

@@ -1,0 +1,112 @@
+/**
+ * Counts the requests that each obstacle has turned away. Clients with a short timeout give up and retry, so
+ * none of their waits is ever long enough to show that they are stuck.
+ *
+ * @module
+ */
+import { BLOCKED_REQUESTS_MAX } from "../../../client/protocol/limits.ts";
+import type { Mode } from "../../../client/protocol/modes.ts";
+import type { Clock } from "../../runtime/clock.ts";
+import type { Ending } from "../commands.ts";
+import type { TableObserver } from "../observer.ts";
+import { type LockRequest, requestOf, type Waiter } from "../request.ts";
+import { areSlotsBlocked } from "../slots.ts";
+import { blockingRequestOf, type IsPaused, isStandby, type Obstacle, obstacleOf } from "./obstacle.ts";
+
+/** The most obstacles that are tracked. The older ones are kept, because they are more likely to be stuck. */
+export const STREAKS_MAX = 10_000;
+const SWEEP_AFTER_MIN = 64;
+/** A streak ends after a pause of this length or, if that is longer, of the streak's own length. */
+export const STREAK_PAUSE_MS = 30_000;
+
+export interface Refusal {
+  readonly waiter: Waiter;
+  readonly requested: string;
+  readonly atMs: number;
+}
+
+/** The requests that one obstacle has turned away. Times are monotonic. */
+export interface Streak {
+  obstacle: Obstacle;
+  /** The mode of the blocking lock, which no longer blocks the same requests once it has been converted. */
+  readonly mode: Mode | undefined;
+  /** When the first of the requests began to wait. */
+  readonly firstMs: number;
+  /** When the blocking lock was granted. For other obstacles, the same as `firstMs`. */
+  readonly sinceMs: number;
+  count: number;
+  /** The latest few, oldest first. */
+  readonly refusals: Refusal[];
+}
+
+export class TurnedAway implements TableObserver {
+  readonly #clock: Clock;
+  readonly #isPaused: IsPaused;
+  readonly #byLock = new Map<LockRequest, Streak>();
+  /** Semaphores, and the obstacles that are not in the table. A grant of the name ends such a streak. */
+  readonly #byName = new Map<string, Streak>();
+  #addedCount = 0;
+  #sweepAfter = SWEEP_AFTER_MIN;
+
+  constructor(clock: Clock, isPaused: IsPaused) {
+    this.#clock = clock;
+    this.#isPaused = isPaused;
+  }
+
+  onEnd(waiter: Waiter, { outcome, why }: Ending): void {
+    const isBusy = outcome === "busy" || outcome === "timed-out";
+    if ((!isBusy && why !== "STORE_UNAVAILABLE") || isStandby(waiter)) return;
+    const obstacle = obstacleOf(waiter, this.#isPaused);
+    // Nothing in the table was in the way of a request that has met an outage, or whose client was absent.
+    if (isBusy ? requestOf(waiter).session.presence !== "present" : obstacle.cause !== "pause") return;
+    const lock = blockingRequestOf(obstacle);
+    const streak = lock
+      ? this.#streakIn(this.#byLock, lock, obstacle, waiter.sinceMs)
+      : this.#streakIn(this.#byName, obstacle.name, obstacle, waiter.sinceMs);
+    if (!streak) return;
+    streak.obstacle = obstacle;
+    streak.count++;
+    streak.refusals.push({ waiter, requested: obstacle.requested, atMs: this.#clock.now() });
+    if (streak.refusals.length > BLOCKED_REQUESTS_MAX) streak.refusals.shift();
+  }
+
+  onGrant({ command }: LockRequest): void {
+    if (this.#byName.size === 0) return;
+    for (const name of command.paths ?? command.names) this.#byName.delete(name);
+  }
+
+  /** Returns the streaks whose obstacles are still in the way. */
+  current(): Streak[] {
+    this.#sweep();
+    return [...this.#byLock.values(), ...this.#byName.values()];
+  }
+
+  #streakIn<K>(streaks: Map<K, Streak>, key: K, obstacle: Obstacle, firstMs: number): Streak | undefined {
+    const known = streaks.get(key);
+    if (known && !this.#isOver(known)) return known;
+    if (++this.#addedCount >= this.#sweepAfter) this.#sweep();
+    if (this.#byLock.size + this.#byName.size >= STREAKS_MAX) return undefined;
+    const sinceMs = blockingRequestOf(obstacle)?.sinceMs ?? firstMs;
+    const streak = { obstacle, mode: obstacle.entries[0]?.mode, firstMs, sinceMs, count: 0, refusals: [] };
+    streaks.set(key, streak);
+    return streak;
+  }
+
+  /** Releases do not remove their streaks, so that they cost nothing. */
+  #sweep(): void {
+    for (const streaks of [this.#byLock, this.#byName] as Map<unknown, Streak>[]) {
+      for (const [key, streak] of streaks) if (this.#isOver(streak)) streaks.delete(key);
+    }
+    this.#addedCount = 0;
+    this.#sweepAfter = Math.max(SWEEP_AFTER_MIN, this.#byLock.size + this.#byName.size);
+  }
+
+  #isOver({ obstacle, mode, sinceMs, refusals }: Streak): boolean {
+    const { waiter, atMs } = refusals.at(-1)!;
+    if (this.#clock.now() - atMs > Math.max(STREAK_PAUSE_MS, atMs - sinceMs)) return true;
+    const [request, lock] = [requestOf(waiter), blockingRequestOf(obstacle)];
+    if (lock) return lock.state === "ended" || obstacle.entries[0]!.mode !== mode;
+    if (obstacle.cause === "pause") return !this.#isPaused(obstacle.name, request.kind);
+    return obstacle.cause !== "external" && !areSlotsBlocked(request);
+  }
+}
