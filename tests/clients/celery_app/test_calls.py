@@ -34,12 +34,24 @@ def declare(app, base, **options):
 @pytest.mark.parametrize("options", [
     {"name": ""}, {"name": None}, {"slots": 0}, {"slots": "5"}, {"slots": True}, {"slots": 10_001}, {"rate": 5},
     {"rate": "5"}, {"rate": "0/s"}, {"rate": "5/0s"}, {"rate": "5/minute"}, {"rate": "1.5/s"}, {"rate": "5/1.2.3s"},
-    {"rate": "5/s", "slots": 2}, {"unique": ""}, {"unique": ["key"]}, {"unique_for": 0}, {"unique_for": "soon"},
+    {"rate": "5/s", "slots": 2}, {"unique": ""}, {"unique": ["key"]}, {"unique_for": "5m"},
+    {"unique": True, "unique_for": 0}, {"unique": True, "unique_for": "soon"},
     {"name": "{typo}"}, {"name": "{}"}, {"name": "{self}"}, {"name": "{key"}, {"unique": "{typo.id}"},
 ], ids=str)
 def test_invalid_declaration_is_refused_before_any_call(app, options):
     with pytest.raises(distrilock.InvalidRequestError):
         declare(app, locked(**{"name": "a", **options}))
+
+
+@pytest.mark.parametrize("option", ["unique", "unique_on", "once", "slots"])
+def test_option_outside_locked_is_refused(app, option):
+    with pytest.raises(distrilock.InvalidRequestError, match=option):
+        declare(app, locked("a"), **{option: True})
+
+
+def test_name_that_the_arguments_cannot_fill_is_explained(app):
+    with pytest.raises(distrilock.InvalidRequestError, match="serialized"):
+        declare(app, locked("{key.id}"))({"id": 1})
 
 
 def test_base_class_needs_a_name(app):
@@ -100,12 +112,35 @@ def deliver(app, task, *args):
     with mock.patch.object(app, "send_task") as send:
         task.delay(*args)
     options = send.call_args.kwargs
-    return lambda: task.apply(json.loads(json.dumps(args)), task_id=options["task_id"], headers=options["headers"]).get()
+    received = json.loads(json.dumps(args))
+    return lambda: task.apply(received, task_id=options["task_id"], headers=options["headers"]).get()
 
 
 def test_worker_frees_the_callers_name_although_the_arguments_have_changed_type(app, client, key):
     deliver(app, declare(app, locked("{key}", unique="{part}")), key, (1, 2))()
     assert client.raw_request("list", prefix=key)["names"] == []
+
+
+def test_breaking_the_mark_of_a_running_task_does_not_fail_it(app, client, key):
+    @app.task(base=locked("{key}", unique=True), shared=False)
+    def task(key):
+        [mark] = client.raw_request("list", prefix=f"{key}/unique/")["names"]
+        client.raw_request("break", name=mark["name"], token=mark["held"][0]["token"], reason="purged")
+        return "done"
+
+    assert deliver(app, task, key)() == "done"
+
+
+def test_deferred_task_keeps_its_callers_name(app, client, key):
+    task = declare(app, locked("{key}", unique="{part}"))
+    with mock.patch.object(app, "send_task") as send:
+        task.delay(key, (1, 2))
+        sent = send.call_args.kwargs
+        delivery = {"id": sent["task_id"], "headers": sent["headers"], "args": [key, [1, 2]], "kwargs": {}}
+        task.push_request(called_directly=False, **delivery)
+        with client.lock(key), pytest.raises(Retry):
+            task(key, [1, 2])
+    assert [each["name"][-6:] for each in client.raw_request("list", prefix=key)["names"]] == ["(1, 2)"]
 
 
 def test_worker_warns_if_its_subject_cannot_free_the_task(app, key, caplog):
@@ -189,6 +224,8 @@ class Irregular(schedules.BaseSchedule):
     schedules.crontab(minute=30, hour=4, day_of_week="mon", day_of_month="1-7", month_of_year="*/3"),
     schedules.crontab(minute=0, hour=0, day_of_month=31),
     datetime.timedelta(days=1),
+    datetime.timedelta(days=30),
+    datetime.timedelta(days=400),
     Irregular(),
 ], ids=str)
 def test_schedulers_send_an_entry_once_and_agree_with_celery(app, client, key, tmp_path, schedule):
@@ -202,6 +239,16 @@ def test_schedulers_send_an_entry_once_and_agree_with_celery(app, client, key, t
         [job] = client.jobs(f"beat/calls/{key}")
         expected = time.time() + schedule.remaining_estimate(app.now()).total_seconds()
         assert job["nextDue"] / 1000 == pytest.approx(expected, abs=5)
+
+
+def test_scheduler_sends_once_in_a_zone_without_a_name(app, key, tmp_path):
+    app.conf.timezone = datetime.timezone(datetime.timedelta(hours=2))
+    app.conf.beat_schedule = {key: {"task": "any", "schedule": schedules.crontab(minute=0)}}
+    scheduler = Scheduler(app, schedule_filename=str(tmp_path / "a"))
+    with mock.patch.object(app, "send_task") as send:
+        for _ in range(2):
+            scheduler.apply_async(scheduler.schedule[key])
+    send.assert_called_once()
 
 
 def test_scheduler_waits_through_an_outage(app, client, key, tmp_path):

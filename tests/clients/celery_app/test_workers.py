@@ -76,7 +76,8 @@ def test_redelivery_waits_for_the_first_delivery_and_has_a_higher_token(queue, k
 def test_unique_task_is_sent_once_while_it_is_queued_running_or_retrying(queue, key):
     source = (
         "import concurrent.futures as futures, fleet\n"
-        f"call = lambda _: fleet.unique.apply_async([{key!r}, 0, 1, {key + '/go'!r}], queue={queue!r}, countdown=1).id\n"
+        f"args = {[key, 0, 1, key + '/go']!r}\n"
+        f"call = lambda _: fleet.unique.apply_async(args, queue={queue!r}, countdown=1).id\n"
         "print(*futures.ThreadPoolExecutor(8).map(call, range(100)))"
     )
     callers = [subprocess.Popen([sys.executable, "-c", source], stdout=subprocess.PIPE, text=True) for _ in range(3)]

@@ -63,7 +63,7 @@ test(
     await tab.signIn("admin");
     await tab.shows("#summary-list", /are deadlocked Each holds .* waits for (db .* cache|cache .* db)$/);
     await tab.page.click("#access-key-open");
-  await tab.signIn("dba");
+    await tab.signIn("dba");
     await tab.shows("#summary-list", /is deadlocked Each holds .* waits for db$/);
     doesNotMatch(await tab.text("#summary"), /cache/);
     await tab.check();

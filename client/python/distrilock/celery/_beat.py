@@ -13,11 +13,12 @@ from typing import Any, Callable, Collection, Dict, List
 
 from celery import beat, schedules
 
-from .._errors import ConnectionError, LockBusyError
+from .._errors import ConnectionError, InvalidRequestError, LockBusyError
 from ._app import client_of, logger
 
 _OUTAGE_RETRY_SECONDS = 5
-_IRREGULAR_SECONDS = 60  # how far apart the hosts may send a task whose schedule has no periods
+_IRREGULAR_SECONDS = 60.0  # how far apart the hosts may send a task whose schedule has no periods
+_LEASE_SECONDS_MAX = 366 * 86_400
 _WEEKDAYS = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 
 
@@ -35,22 +36,30 @@ class SchedulerMixin(beat.Scheduler):
         entry = self.reserve(entry) if advance else entry
         apply_async = super().apply_async
         results: List[Any] = []
-        while not results:
+
+        def send() -> None:
+            results.append(apply_async(entry, producer, advance=False, **kwargs))
+
+        while True:
             try:
-                self._once(entry, lambda: results.append(apply_async(entry, producer, advance=False, **kwargs)))
-                break
+                self._send_once(entry, send)
+                return results[0] if results else None
             except ConnectionError as error:
+                if results:  # Only recording the success has failed.
+                    raise
                 logger.warning('Cannot tell whether another beat has sent "%s", retrying: %s', entry.name, error)
                 time.sleep(_OUTAGE_RETRY_SECONDS)
-        return results[0] if results else None
 
-    def _once(self, entry: Any, send: Callable[[], None]) -> None:
+    def _send_once(self, entry: Any, send: Callable[[], None]) -> None:
         client, name = client_of(self.app), f"beat/{self.app.main}/{entry.name}"
-        if period := _period_of(entry.schedule):
-            if skipped := client.once(name, lambda *_: send(), **period).skipped:
-                logger.info('Not sending "%s": %s.', entry.name, "already sent" if skipped == "succeeded" else skipped)
-            return
-        with contextlib.suppress(LockBusyError), client.lock(name, wait=0, at_least=_IRREGULAR_SECONDS):
+        # `once` refuses an interval of 28 days or more, and a time zone that has no IANA name.
+        with contextlib.suppress(InvalidRequestError):
+            if period := _period_of(entry.schedule):
+                if skipped := client.once(name, lambda *_: send(), **period).skipped:
+                    logger.info('Not sending "%s" again in this period (%s).', entry.name, skipped)
+                return
+        with contextlib.suppress(LockBusyError):
+            client.lease(name, ttl=_pause_of(entry.schedule), wait=0)
             send()
 
 
@@ -63,8 +72,15 @@ def _period_of(schedule: Any) -> Dict[str, Any]:
     if isinstance(schedule, schedules.crontab):
         return {"schedule": _cron_of(schedule), "tz": str(schedule.tz)}
     if isinstance(schedule, schedules.schedule):
-        return {"every": schedule.run_every}
+        return {"every": schedule.run_every, "tz": "UTC"}
     return {}
+
+
+def _pause_of(schedule: Any) -> float:
+    """Returns for how long no other host may send a task that is not a job. Its own next run must not be too early."""
+    if isinstance(schedule, schedules.schedule):
+        return min(float(schedule.seconds) * 0.9, _LEASE_SECONDS_MAX)
+    return _IRREGULAR_SECONDS
 
 
 def _cron_of(crontab: Any) -> str:

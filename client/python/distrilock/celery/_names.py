@@ -43,7 +43,11 @@ def bind_arguments(
 def render(template: Template, arguments: inspect.BoundArguments) -> str:
     if callable(template):
         return template(*arguments.args, **arguments.kwargs)
-    return template.format_map(arguments.arguments)
+    try:
+        return template.format_map(arguments.arguments)
+    except (AttributeError, LookupError, TypeError) as error:
+        advice = "A worker sees the arguments as they were serialized, so a model is a dict there."
+        raise invalid(f'Cannot build the name "{template}": {error!r}. {advice}') from error
 
 
 def digest(arguments: inspect.BoundArguments) -> str:
@@ -51,6 +55,6 @@ def digest(arguments: inspect.BoundArguments) -> str:
     try:
         text = json.dumps(arguments.arguments, sort_keys=True)
     except TypeError as error:
-        advice = 'Name the arguments that matter, as in unique="{order.id}".'
+        advice = 'Name the arguments that matter, as in unique="{order_id}".'
         raise invalid(f"Cannot compare the arguments of a unique task: {error}. {advice}") from error
     return hashlib.sha256(text.encode()).hexdigest()[:32]

@@ -29,6 +29,9 @@ _BACKOFF_FACTOR = 1.5
 _BACKOFF_STEPS_MAX = 9  # 38 s
 # Redis and SQS deliver a message again if its countdown outlasts their visibility timeout.
 _COUNTDOWN_SECONDS_MAX = 600
+# Celery accepts any option for a task. The last three are those of celery-singleton and celery-once.
+_MISPLACED_OPTIONS = {"lock", "slots", "rate", "unique", "unique_for", "unique_on", "lock_expiry", "once"}
+_UNIQUE_FOR_DEFAULT = "1h"
 _DEFERRALS_HEADER = "distrilock_deferrals"
 _UNIQUE_HEADER = "distrilock_unique"
 
@@ -80,6 +83,8 @@ class LockedTask(Task):
         super().__init__()
         if not hasattr(self, "_template"):
             raise TypeError('LockedTask needs a name. Write base=locked("name").')
+        for option in _MISPLACED_OPTIONS & vars(type(self)).keys():
+            raise invalid(f"The task option {option} of {self.name} has no effect. Pass the options to locked().")
         self._signature = inspect.signature(self.run)
         for template in (type(self)._template, type(self)._unique):
             if not isinstance(template, bool):
@@ -107,10 +112,7 @@ class LockedTask(Task):
         if "slots" in self._lock_options:  # A redelivery could otherwise run in another slot.
             fence = stack.enter_context(client.lock(f"{name}/task/{task_id}", wait=0, reason=options["reason"]))
         if self._unique and is_delivery:
-            # The caller's arguments can have other types than the worker's, and so give another name.
-            sent = _header(self.request, _UNIQUE_HEADER)
-            unique = UniqueName(client, sent) if sent else self._unique_name(arguments)
-            stack.enter_context(unique.running(task_id))
+            stack.enter_context(self._unique_name(arguments, is_own=True).running(task_id))
         return _Run(lock, fence.token)
 
     def _defer(self, error: LockError) -> NoReturn:
@@ -133,20 +135,26 @@ class LockedTask(Task):
         send = super().apply_async
         if not self._unique or self.app.conf.task_always_eager:
             return send(args, kwargs, task_id, *others, **options)
-        unique = self._unique_name(bind_arguments(self._signature, args or (), kwargs or {}))
+        request, args, kwargs = self.request, tuple(args or ()), kwargs or {}
+        is_own = (task_id, args, kwargs) == (request.id, tuple(request.args or ()), request.kwargs)
+        unique = self._unique_name(bind_arguments(self._signature, args, kwargs), is_own)
         options["headers"] = {**(options.get("headers") or {}), _UNIQUE_HEADER: unique.name}
         # A retry, chain, group or chord waits for this very message, so another task cannot stand in for it.
         may_be_dropped = not (task_id or options.get("link") or options.get("link_error"))
         with unique.pending_tasks() if may_be_dropped else contextlib.nullcontext([]) as pending:
             for other in pending:
                 # A running task may enqueue its own successor.
-                if other != self.request.id and not self._has_ended(other):
+                if other != request.id and not self._has_ended(other):
+                    logger.info('Not sending %s, because task %s holds "%s".', self.name, other, unique.name)
                     return self.AsyncResult(other)
             task_id = task_id or uuid()
             with unique.queueing(task_id, self._unique_seconds + _delay_of(options), is_required=may_be_dropped):
                 return send(args, kwargs, task_id, *others, **options)
 
-    def _unique_name(self, arguments: inspect.BoundArguments) -> UniqueName:
+    def _unique_name(self, arguments: inspect.BoundArguments, is_own: bool) -> UniqueName:
+        # A delivery keeps its caller's name, because serializing the arguments can change their types.
+        if is_own and (sent := _header(self.request, _UNIQUE_HEADER)):
+            return UniqueName(client_of(self.app), sent)
         unique = type(self)._unique
         key = digest(arguments) if isinstance(unique, bool) else render(unique, arguments)
         return UniqueName(client_of(self.app), f"{render(type(self)._template, arguments)}/unique/{self.name}/{key}")
@@ -164,7 +172,7 @@ class _NotRunningError(LockLostError, AttributeError):
 
 def locked(
     name: Template, *, slots: Optional[int] = None, rate: Optional[str] = None, unique: Union[bool, Template] = False,
-    unique_for: Duration = "1h",
+    unique_for: Optional[Duration] = None,
 ) -> Type[LockedTask]:
     """
     Returns the base class for a task that runs under a lock.
@@ -183,6 +191,7 @@ def locked(
     - `unique`: while a task with the same arguments is queued or running, `delay` returns that task's result instead
       of sending another. To compare only some arguments, pass a format string or function, as for `name`.
     - `unique_for`: how long a unique task may be in the queue, besides its countdown, before it counts as lost.
+      The default is one hour.
 
     Raises InvalidRequestError for an invalid option.
     """
@@ -190,9 +199,11 @@ def locked(
         raise invalid(f"Invalid name={name!r}: expected a format string or a function.")
     if not (callable(unique) or isinstance(unique, bool) or (isinstance(unique, str) and unique)):
         raise invalid(f"Invalid unique={unique!r}: expected True, a format string or a function.")
+    if unique_for is not None and not unique:
+        raise invalid("The option unique_for requires unique.")
     attributes = {
         "_template": name, "_lock_options": _limit_options(slots, rate), "_unique": unique,
-        "_unique_seconds": to_seconds("unique_for", unique_for),
+        "_unique_seconds": to_seconds("unique_for", _UNIQUE_FOR_DEFAULT if unique_for is None else unique_for),
     }
     if attributes["_unique_seconds"] == 0:
         raise invalid(f"Invalid unique_for={unique_for!r}: expected more than 0.")

@@ -56,10 +56,14 @@ class UniqueName:
     @contextlib.contextmanager
     def running(self, task_id: str) -> Iterator[None]:
         """Marks a task as running instead of queued."""
-        with self._client.lock(self.name, mode="shared", wait=0, reason=reason_for(task_id)):
+        mark = self._client.acquire(self.name, mode="shared", wait=0, reason=reason_for(task_id))
+        try:
             if not self.dequeue(task_id):
                 self._warn_of_foreign_lease(task_id)
             yield
+        finally:
+            with ignoring(LockError):  # The task's own lock excludes the others, so losing the mark is no failure.
+                mark.release()
 
     def dequeue(self, task_id: str) -> bool:
         """Returns False if the task was not marked as queued, as with a redelivery or after `unique_for`."""
