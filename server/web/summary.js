@@ -26,11 +26,8 @@ const BLOCKERS_MAX = 3;
 const NAMES_MAX = 3;
 /** Waits this long are highlighted as urgent. Shorter waits may be normal queueing. */
 const URGENT_MS = 60_000;
-/** @type {Partial<Record<Blocker["cause"], string>>} */
-const ADVICE = {
-  cycle: "Each holds a lock that another is waiting for. If no request times out, break one of the locks.",
-  reservation: "Its former holder may still be working, because the store was recovered or restored.",
-};
+const CYCLE_ADVICE =
+  "Each holds a lock that another is waiting for. If no request times out, break one of the locks.";
 
 export class BlockerSummary {
   #api;
@@ -149,7 +146,7 @@ export class BlockerSummary {
       "li",
       isUrgent ? { class: "urgent" } : {},
       element("h2", {}, element("span", {}, element("bdi", {}, subject), ` ${predicate}`)),
-      cause in ADVICE ? element("p", { class: "culprit" }, ADVICE[cause] ?? "") : null,
+      cause === "cycle" ? element("p", { class: "culprit" }, CYCLE_ADVICE) : null,
       blocker.names.length > 0 ? this.#facts(blocker, now) : null,
       element(
         "ol",
