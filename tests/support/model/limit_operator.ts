@@ -65,6 +65,7 @@ export class LimitOperator {
       for (const limit of [pick([0, 1, 2, 3]), pick([0, 1, 1, 2]), pick([1, 2]), Infinity]) {
         await this.#retry(() => this.#change(client, limit));
         if (!this.#isStopped) await world.sleep(100 + ms(2_000));
+        await this.#retry(() => checkBlockers(client));
       }
     }
   }
@@ -105,4 +106,11 @@ export class LimitOperator {
       }
     }
   }
+}
+
+/** Checks that the server's summary counts no waiter twice [P-209]. */
+async function checkBlockers(client: Client): Promise<void> {
+  const { blockers = [], counts } = await client.administrator.status();
+  const blockedCount = blockers.reduce((sum, { waitingCount }) => sum + waitingCount, 0);
+  if (blockedCount > counts.waiters) throw new Error(`[P-209] ${blockedCount} of ${counts.waiters} wait`);
 }
