@@ -1,7 +1,7 @@
 // The summary of who is in the way [P-209], on a manual clock.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { LONG_WAIT_MS, STUCK_MS } from "../../../../server/lock/blocking/blockages.ts";
-import { STREAK_PAUSE_MS } from "../../../../server/lock/blocking/turned_away.ts";
+import { STREAK_PAUSE_MS, STREAKS_MAX } from "../../../../server/lock/blocking/turned_away.ts";
 import { keptSessionId } from "../../../../server/lock/minimum_hold.ts";
 import { SessionFixture } from "../../../support/daemon/session_fixture.ts";
 
@@ -231,4 +231,80 @@ Deno.test("[P-209] [I-11] the summary is bounded, and counts every waiter of a l
   const { blockers, blockerCount } = list();
   deepEqual([blockers.length, blockerCount, blockers[0]!.waitingCount], [32, 41, 4_999]);
   equal(blockers[0]!.requests.length, 8);
+});
+
+Deno.test("[P-209] a disconnected waiter and a refused run of a job blame nobody", () => {
+  using all = setUp();
+  const { fixture, a, b, lines, pass } = all;
+  a.acquire("x");
+  const absent = fixture.connect({ graceMs: 600_000 });
+  absent.acquire("x");
+  pass(STUCK_MS);
+  absent.dropConnection();
+  b.acquire("x", { kind: "job", wait: 0 });
+  deepEqual(lines(), []);
+});
+
+Deno.test("[P-209] an any-of request is in no cycle, even if all its holders wait", () => {
+  using all = setUp();
+  const { a, b, c, d, list, pass } = all;
+  for (const [client, name] of [[a, "p1"], [b, "job"], [c, "p2"], [d, "x"]] as const) client.acquire(name);
+  b.acquire(["p1", "p2"], { any: 1 });
+  a.acquire("job");
+  c.acquire("x");
+  pass(STUCK_MS);
+  deepEqual(list().blockers.map(({ cause }) => cause), ["holder", "holder"]);
+});
+
+Deno.test("[P-209] a lock that was granted during a wait belongs to another task", () => {
+  using all = setUp();
+  const { a, b, lines, pass } = all;
+  a.acquire("x");
+  b.acquire("x");
+  pass(1);
+  b.acquire("y");
+  a.acquire("y");
+  pass(STUCK_MS);
+  deepEqual(lines(), ["holder b y 2+0: a>y .b>x"]);
+});
+
+Deno.test("[P-209] a semaphore moves if any of its slots does", () => {
+  using all = setUp();
+  const { a, b, c, lines, pass } = all;
+  const locks = Array.from({ length: 10 }, () => a.acquire("x", { slots: 10 }));
+  b.acquire("x", { slots: 10 });
+  c.acquire("x", { slots: 10 });
+  pass(STUCK_MS);
+  a.release(locks[9]!);
+  deepEqual(lines(), []);
+  pass(STUCK_MS);
+  deepEqual(lines(), ["slots a x 1+0: c>x"]);
+});
+
+Deno.test("[P-209] [I-10] a key sees only the refusals for its own part of a tree", () => {
+  using all = setUp();
+  const { a, b, c, lines, pass } = all;
+  a.acquire("site", { tree: true });
+  pass(STUCK_MS);
+  b.acquire("site/open", { tree: true, wait: 0 });
+  c.acquire("site/secret", { tree: true, wait: 0 });
+  deepEqual(lines((name) => name === "site/open"), ["hidden 0+1: b!site/open"]);
+});
+
+Deno.test("[P-209] [I-11] only so many refusals are remembered, and a large summary is reused briefly", () => {
+  using all = setUp();
+  const { fixture, b, list, pass } = all;
+  const names = Array.from({ length: STREAKS_MAX + 1 }, (_, index) => `${index}`);
+  const holders = names.map((name) => {
+    const holder = fixture.connect();
+    holder.acquire(name);
+    return holder;
+  });
+  pass(STUCK_MS);
+  for (const name of names) b.acquire(name, { wait: 0 });
+  equal(list().blockerCount, STREAKS_MAX);
+  holders[0]!.dropConnection();
+  equal(list().blockerCount, STREAKS_MAX);
+  pass(2_000);
+  equal(list().blockerCount, STREAKS_MAX - 1);
 });
