@@ -24,7 +24,7 @@ export async function status(args: ParsedArgs): Promise<number> {
       summaryText(found, health, options),
       ...memberTables(health, options),
       findingsText(health),
-      blockersText(found, nowMs),
+      blockersText(found, nowMs ?? options.nowMs),
       recoveryText(found),
     ];
     return sections.filter((text) => text !== "").join("\n");

@@ -6,7 +6,7 @@
 import { BLOCKED_REQUESTS_MAX, BLOCKERS_MAX, CYCLE_PARTIES_MAX } from "../../client/protocol/limits.ts";
 import type { BlockedRequest, Blocker } from "../../client/protocol/messages.ts";
 import type { Visibility } from "../auth/redaction.ts";
-import { allWaitsOf, type Blockage, findBlockages } from "../lock/blocking/blockages.ts";
+import { allWaitsOf, type Blockage, findBlockages, TRACED_MAX } from "../lock/blocking/blockages.ts";
 import { type IsPaused, nameAt, type Obstacle } from "../lock/blocking/obstacle.ts";
 import { type Streak, TurnedAway } from "../lock/blocking/turned_away.ts";
 import { requestOf, waitEntriesOf, type Waiter } from "../lock/request.ts";
@@ -15,9 +15,9 @@ import { slotsOf } from "../lock/slots.ts";
 import { getOrCreate } from "../runtime/portable.ts";
 import type { Sessions } from "./sessions.ts";
 
-/** A search takes a few microseconds for each wait. Its result is reused for about fifty times as long. */
-const REUSE_MS_PER_WAIT = 0.2;
-const REUSE_MS_MIN = 20;
+/** A search takes up to 10 µs for each wait. Its result is reused for fifty times as long. */
+const REUSE_MS_PER_WAIT = 0.5;
+const REUSE_MS_MIN = 50;
 
 export interface BlockerList {
   readonly blockers: readonly Blocker[];
@@ -86,7 +86,7 @@ export class BlockerSummary {
     if (now < this.#reuseUntilMs) return this.#found;
     const streaks = this.#turnedAway.current();
     const found = findBlockages(table, streaks, { isPaused: this.#isPaused, now }).map(tallied);
-    const reuseMs = (table.waiterCount + streaks.length) * REUSE_MS_PER_WAIT;
+    const reuseMs = Math.min(table.waiterCount + streaks.length, TRACED_MAX) * REUSE_MS_PER_WAIT;
     const isReused = reuseMs >= REUSE_MS_MIN;
     this.#found = isReused ? found : [];
     this.#reuseUntilMs = isReused ? now + reuseMs : -Infinity;
@@ -151,13 +151,14 @@ export class BlockerSummary {
 function tallied(blockage: Blockage): Tallied {
   const tallies = new Map<string, Tally>();
   let order = 0;
-  for (const [{ waiter, obstacle }, depth] of allWaitsOf(blockage)) {
+  for (const [{ waiter, obstacle, untracedCount }, depth] of allWaitsOf(blockage)) {
     const tally = getOrCreate(tallies, obstacle.requested, () => ({
       count: 0,
       sinceMs: Infinity,
       first: [],
     }));
     if (tally.count++ < BLOCKED_REQUESTS_MAX) tally.first.push({ waiter, depth, order: order++ });
+    tally.count += untracedCount;
     tally.sinceMs = Math.min(tally.sinceMs, waiter.sinceMs);
   }
   const obstacles = [...new Map(blockage.obstacles.map((each) => [each.name, each])).values()];

@@ -4,7 +4,7 @@
  *
  * @module
  */
-import { getOrCreate } from "../../runtime/portable.ts";
+import { getOrCreate, take } from "../../runtime/portable.ts";
 import { type LockRequest, requestOf, waitEntriesOf, type Waiter } from "../request.ts";
 import type { LockTable } from "../table.ts";
 import { type CycleStep, isAnyOf, waitsOf } from "../wait_graph.ts";
@@ -16,6 +16,15 @@ export const STUCK_MS = 10_000;
 /** A wait of this length is reported even if its queue moves. The alert DistrilockOldestWait fires then. */
 export const LONG_WAIT_MS = 300_000;
 
+/**
+ * A search blocks the daemon, so it traces only this many waits, and only the front of a long queue. The rest
+ * of such a queue counts for the same root as its last traced wait.
+ */
+export const TRACED_MAX = 10_000;
+const TRACED_PER_QUEUE_MAX = 1_000;
+/** Once half of the waits have been traced, so that many other names still get their turn. */
+const TRACED_PER_QUEUE_MIN = 2;
+
 /** A waiting request. */
 export interface Wait {
   readonly waiter: Waiter;
@@ -23,6 +32,8 @@ export interface Wait {
   /** The wait that must end before this one can. */
   ahead: Wait | undefined;
   readonly behind: Wait[];
+  /** How many waiters follow in its queue without having been traced. */
+  untracedCount: number;
 }
 
 /** The requests behind one root. */
@@ -35,16 +46,20 @@ export interface Blockage {
   readonly streaks: Streak[];
 }
 
-export type BlockageSource = Pick<LockTable, "sessions" | "nestedWaits" | "lastingCycleSteps">;
+export type BlockageSource = Pick<
+  LockTable,
+  "resources" | "waiterCount" | "nestedWaits" | "lastingCycleSteps"
+>;
 
-/** Returns the blockages that are stuck. Takes time in proportion to the sessions, waits and streaks. */
+/** Returns the blockages that are stuck. */
 export function findBlockages(
   table: BlockageSource,
   streaks: readonly Streak[],
   { isPaused, now }: { readonly isPaused: IsPaused; readonly now: number },
 ): Blockage[] {
-  const graph = new WaitForest(table, isPaused);
-  const lasting = table.lastingCycleSteps(now).map((cycle) => graph.cutAt(cycle));
+  const cycles = table.lastingCycleSteps(now);
+  const graph = new WaitForest(table, isPaused, cycles.flat().map(({ waiter }) => waiter));
+  const lasting = cycles.map((cycle) => graph.cutAt(cycle));
   const blockages = [...graph.cutCycles()];
   const byWait = new Map(
     [...lasting, ...blockages].flatMap((each) => each.waits.map((wait) => [wait, each])),
@@ -113,6 +128,29 @@ function isStuck({ obstacles: [first], waits, streaks }: Blockage, now: number):
     streaks.some(({ sinceMs, refusals }) => refusals.at(-1)!.atMs - sinceMs >= STUCK_MS);
 }
 
+/**
+ * Returns the waiters to trace in order of arrival, and the last of each cut queue with the number behind it.
+ */
+function selectWaiters(
+  table: BlockageSource,
+  required: readonly Waiter[],
+): { readonly waiters: Waiter[]; readonly cutQueues: (readonly [last: Waiter, count: number])[] } {
+  const selected = new Set(required);
+  const cutQueues: (readonly [Waiter, number])[] = [];
+  for (const resource of table.waiterCount > 0 ? table.resources.values() : []) {
+    if (!resource.isAwaited) continue;
+    if (selected.size >= TRACED_MAX) break;
+    const countMax = selected.size < TRACED_MAX / 2 ? TRACED_PER_QUEUE_MAX : TRACED_PER_QUEUE_MIN;
+    for (const conversion of take(resource.conversions, countMax)) selected.add(conversion);
+    const front = take(resource.queue?.inOrder() ?? [], countMax).map(({ request }) => request);
+    for (const request of front) selected.add(request);
+    if (resource.waiting > front.length) cutQueues.push([front.at(-1)!, resource.waiting - front.length]);
+  }
+  const waiters = [...selected]
+    .filter((waiter) => requestOf(waiter).session.presence === "present" && !isStandby(waiter));
+  return { waiters: waiters.sort((one, other) => one.arrival - other.arrival), cutQueues };
+}
+
 /** The waits of a table, each of which points to at most one wait ahead of it. */
 class WaitForest {
   readonly waits = new Map<Waiter, Wait>();
@@ -121,18 +159,22 @@ class WaitForest {
   readonly #onlyWaits = new Map<object, Waiter>();
   readonly #roots = new Map<Wait, Wait>();
 
-  constructor(table: BlockageSource, isPaused: IsPaused) {
+  constructor(table: BlockageSource, isPaused: IsPaused, required: readonly Waiter[]) {
     this.#table = table;
-    const sessions = [...table.sessions.values()]
-      .filter(({ waiterCount, presence }) => waiterCount > 0 && presence === "present");
-    const bySession = sessions.map((session) => session.waiters().filter((waiter) => !isStandby(waiter)));
-    for (const [waiter, other] of bySession) {
-      if (waiter && !other) this.#onlyWaits.set(requestOf(waiter).session, waiter);
+    const { waiters, cutQueues } = selectWaiters(table, required);
+    for (const waiter of waiters) {
+      const { session } = requestOf(waiter);
+      if (session.waiterCount === 1) this.#onlyWaits.set(session, waiter);
     }
     const isRunning = (blocker: LockRequest) => this.#waiterOf(blocker) === undefined;
-    for (const waiter of bySession.flat().sort((one, other) => one.arrival - other.arrival)) {
+    for (const waiter of waiters) {
       const obstacle = obstacleOf(waiter, isPaused, isRunning);
-      this.waits.set(waiter, { waiter, obstacle, ahead: undefined, behind: [] });
+      this.waits.set(waiter, { waiter, obstacle, ahead: undefined, behind: [], untracedCount: 0 });
+    }
+    // A request for several names is in several queues, which must not each count it.
+    for (const [last, count] of cutQueues) {
+      const wait = this.waits.get(last);
+      if (wait) wait.untracedCount = Math.max(wait.untracedCount, count);
     }
     for (const wait of this.waits.values()) {
       // An any-of request can be granted although this blocker never moves.

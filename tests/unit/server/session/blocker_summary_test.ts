@@ -305,6 +305,15 @@ Deno.test("[P-209] [I-11] only so many refusals are remembered, and a large summ
   equal(list().blockerCount, STREAKS_MAX);
   holders[0]!.dropConnection();
   equal(list().blockerCount, STREAKS_MAX);
-  pass(2_000);
+  pass(5_000);
   equal(list().blockerCount, STREAKS_MAX - 1);
+});
+
+Deno.test("[P-209] a backlog is counted in full, and hides no other blocker", () => {
+  using all = setUp();
+  const { fixture, list, pass } = all;
+  for (let index = 0; index <= 12_000; index++) fixture.connect().acquire("hot/a", { tree: true });
+  for (let index = 0; index < 2; index++) fixture.connect().acquire("other");
+  pass(STUCK_MS);
+  deepEqual(list().blockers.map(({ waitingCount }) => waitingCount), [12_000, 1]);
 });
