@@ -12,7 +12,7 @@ import { NamePattern } from "../protocol/pattern.js";
 import { clientText, textFault } from "../protocol/text.ts";
 import type { WatchedEvent } from "../typescript/watch.ts";
 import { EXIT_CODES, type ParsedArgs, UsageError } from "./command.ts";
-import { lastHolder, lastHolderText, patternHint } from "./history.ts";
+import { lastHolder, lastHolderText } from "./history.ts";
 import { readWait } from "./lock_options.ts";
 import { checkNesting } from "./nesting.ts";
 import { durationText } from "../protocol/duration.ts";
@@ -29,6 +29,7 @@ import {
   table,
   type TableOptions,
 } from "./output.ts";
+import { patternHint } from "./pattern_hint.ts";
 import { readServers, withClient, withClientOf } from "./session.ts";
 
 /** Lists locks that have holders or waiters. */

@@ -38,6 +38,19 @@ Deno.test("[P-170] [P-172] [P-174] commands share their patterns, durations and 
   doesNotMatch(watch.output, /invoice\/1|pay/);
 });
 
+Deno.test("the pattern in a hint finds the lock when it is pasted into a shell", async () => {
+  await using daemon = await startDaemon();
+  await using client = await connect(daemon.url);
+  for (const name of ["unique:App\\Jobs\\Send", "o'brien/$1"]) await client.acquire(name);
+  for (const typed of ["unique:App\\Jobs\\*", "unique:App\\Jobs\\", "unique:App\\\\J", "o'brien/$"]) {
+    const { errors } = await runCommand(daemon.url, ["ls", typed]);
+    const [, hint] = / use ('.*')\.$/m.exec(errors) ?? [];
+    const { stdout } = await new Deno.Command("sh", { args: ["-c", `printf %s ${hint}`] }).output();
+    const { output } = await runCommand(daemon.url, ["ls", new TextDecoder().decode(stdout)]);
+    match(output, typed.startsWith("unique") ? /Send/ : /brien/, errors);
+  }
+});
+
 Deno.test("break previews 5,000 leases, needs --yes without a terminal, and releases them", async () => {
   await using daemon = await startDaemon();
   await using client = await connect(daemon.url);

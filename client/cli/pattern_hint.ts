@@ -1,0 +1,15 @@
+/**
+ * Suggests a pattern to users whose own selects only one name.
+ *
+ * @module
+ */
+import { escapePrefix, NamePattern } from "../protocol/pattern.js";
+
+/** Returns a sentence for users who may have expected an exact name to select a prefix. */
+export function patternHint(pattern: string = "*"): string {
+  const { exactName } = new NamePattern(pattern);
+  if (exactName === undefined) return "";
+  // In `App\Jobs\*`, the backslash was meant as part of the prefix, but it has escaped the wildcard.
+  const prefix = exactName.replace(/\*$/, "\\");
+  return ` For a prefix, use '${escapePrefix(prefix).replaceAll("'", "'\\''")}*'.`;
+}
