@@ -88,6 +88,17 @@ export class Api {
   }
 
   /**
+   * Throws an {@link ApiError} unless the daemon accepts an access key. The current key stays in use.
+   *
+   * @param {string} accessKey
+   */
+  async checkAccessKey(accessKey) {
+    const trial = new Api(this.#base);
+    trial.setAccessKey(accessKey);
+    await trial.access();
+  }
+
+  /**
    * Whether the access key has a permission for a name.
    *
    * @param {Permission} permission

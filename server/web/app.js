@@ -26,6 +26,8 @@ import { clockTime, duration, plural, sentence } from "./format.js";
 const VIEWS = ["locks", "history", "jobs", "server"];
 const RECENT_INTERVAL_MS = 60_000;
 const POLL_INTERVAL_MS = 2_000;
+/** A frozen server fails no request until it times out, so the page stops saying "Live" after this time. */
+const RESPONSE_MS_MAX = 3_000;
 /** The minimum and maximum interval between renders. */
 const DRAW_MS_MIN = 200;
 const DRAW_MS_MAX = 1_000;
@@ -94,9 +96,13 @@ class Page {
     this.#panel = new NamePanel({
       api,
       onBreak: (breakable) => this.#breakDialog.open(breakable),
+      onOpen,
       onClose: () => this.#navigate({ lock: "" }),
     });
-    this.#accessKeys = new AccessKeyDialog({ onAccessKey: (accessKey) => this.#setAccessKey(accessKey) });
+    this.#accessKeys = new AccessKeyDialog({
+      api,
+      onAccessKey: (accessKey) => this.#setAccessKey(accessKey),
+    });
   }
 
   start() {
@@ -179,10 +185,13 @@ class Page {
     // Skip if the previous poll is still running, or if the UI is not connected.
     if (this.#isPolling || phase === "paused" || phase === "connecting" || this.#identity.isRejected) return;
     this.#isPolling = true;
+    const startMs = Date.now();
+    const silenceTimer = setTimeout(() => this.#follower.checkResponseSince(startMs), RESPONSE_MS_MAX);
     try {
       if (await this.#identity.poll()) this.#reload();
       else if (!this.#identity.isRejected) await this.#pollComponents();
     } finally {
+      clearTimeout(silenceTimer);
       this.#isPolling = false;
     }
     this.#drawSoon();
@@ -206,7 +215,10 @@ class Page {
   }
 
   async #pollStore() {
-    this.#store = await this.#api.storeCheck() ?? this.#store;
+    const store = await this.#api.storeCheck();
+    if (store) this.#store = store;
+    // The daemon itself has become unreachable, so its store is no longer the one to blame.
+    else if (this.#phase === "stale") this.#store = { ...this.#store, isDown: false };
   }
 
   async #pollStatus() {
@@ -339,11 +351,13 @@ class Page {
   }
 
   #drawState() {
-    const { lastResponseMs } = this.#follower;
-    const { phase, why } = this.#store.isDown && this.#follower.phase === "live" ? STORELESS : this.#follower;
+    const { phase: dataPhase, lastResponseMs } = this.#follower;
+    // Requests stall while the store is down, which also makes the data stale.
+    const isStoreless = this.#store.isDown && (dataPhase === "live" || dataPhase === "stale");
+    const { phase, why } = isStoreless ? STORELESS : this.#follower;
     const state = byId("state", HTMLElement);
     state.dataset["phase"] = phase;
-    document.body.dataset["phase"] = phase;
+    document.body.dataset["phase"] = dataPhase;
     setText(
       state,
       {
@@ -358,7 +372,7 @@ class Page {
     const stale = byId("stale", HTMLElement);
     const caveat = phase === "live" ? this.#caveat : "";
     stale.hidden = (phase === "live" && caveat === "") || (phase === "connecting" && why === "");
-    const lastUpdated = phase === "stale"
+    const lastUpdated = dataPhase === "stale"
       ? ` Last updated at ${clockTime(this.#api.clock.at(lastResponseMs))}, ${
         duration(Date.now() - lastResponseMs)
       } ago.`

@@ -19,6 +19,7 @@ const ACCESS_KEY_PATTERN = /^[\x21-\x7e]{1,512}$/;
  * never stored permanently or put in a URL.
  */
 export class AccessKeyDialog {
+  #api;
   #onAccessKey;
   #dialog = byId("access-key-dialog", HTMLDialogElement);
   #why = byId("access-key-why", HTMLElement);
@@ -27,18 +28,16 @@ export class AccessKeyDialog {
   #keep = byId("access-key-keep", HTMLInputElement);
   #error = byId("access-key-error", HTMLElement);
 
-  /** @param {{ readonly onAccessKey: (accessKey: string | undefined) => void }} options */
-  constructor({ onAccessKey }) {
+  /** @param {{ readonly api: Api, readonly onAccessKey: (accessKey: string | undefined) => void }} options */
+  constructor({ api, onAccessKey }) {
+    this.#api = api;
     this.#onAccessKey = onAccessKey;
     bindCloseButtons(this.#dialog);
     byId("access-key-open", HTMLElement).addEventListener("click", () => this.open(""));
     byId("access-key-forget", HTMLElement).addEventListener("click", () => this.#apply(undefined));
     byId("access-key-form", HTMLFormElement).addEventListener("submit", (event) => {
       event.preventDefault();
-      const accessKey = this.#text.value.trim();
-      if (ACCESS_KEY_PATTERN.test(accessKey)) return this.#apply(accessKey);
-      setText(this.#error, "Invalid access key: expected 1 to 512 ASCII characters without spaces.");
-      this.#text.focus();
+      this.#submit();
     });
   }
 
@@ -55,6 +54,29 @@ export class AccessKeyDialog {
     this.#keep.checked = this.saved !== undefined;
     if (!this.#dialog.open) this.#dialog.showModal();
     this.#text.focus();
+  }
+
+  /** Applies the key only once the daemon has accepted it, so that a typo cannot replace a working key. */
+  async #submit() {
+    const accessKey = this.#text.value.trim();
+    if (!ACCESS_KEY_PATTERN.test(accessKey)) {
+      return this.#fail("Invalid access key: expected 1 to 512 ASCII characters without spaces.");
+    }
+    try {
+      await this.#api.checkAccessKey(accessKey);
+    } catch (error) {
+      if (!(error instanceof ApiError)) throw error;
+      return this.#fail(sentence(error.message));
+    }
+    // The user may have cancelled in the meantime.
+    if (this.#dialog.open) this.#apply(accessKey);
+  }
+
+  /** @param {string} message */
+  #fail(message) {
+    setText(this.#error, message);
+    this.#text.focus();
+    this.#text.select();
   }
 
   /** @param {string | undefined} accessKey */

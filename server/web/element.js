@@ -4,6 +4,7 @@
  *
  * @module
  */
+import { shortName } from "./format.js";
 
 const SVG = "http://www.w3.org/2000/svg";
 /** How long a button shows "Copied". */
@@ -66,7 +67,7 @@ export function setText(node, text) {
 }
 
 /**
- * Reconciles a parent's children with the given list, moving only misplaced elements to preserve focus. If
+ * Reconciles a parent's children with the given list, moving only misplaced elements, and keeps the focus. If
  * the focused element is removed, focuses the enclosing section.
  *
  * @param {Element} parent
@@ -74,15 +75,17 @@ export function setText(node, text) {
  */
 export function reconcileChildren(parent, children) {
   const childSet = new Set(children);
-  const hasFocus = parent.contains(document.activeElement);
+  const focused = document.activeElement;
+  const hasFocus = focused instanceof HTMLElement && parent.contains(focused);
   for (const child of [...parent.children]) if (!childSet.has(child)) child.remove();
   for (const [index, child] of children.entries()) {
     const current = parent.children[index];
     if (current !== child) parent.insertBefore(child, current ?? null);
   }
   if (!hasFocus || parent.contains(document.activeElement)) return;
-  const section = parent.closest("section");
-  section?.focus({ preventScroll: true });
+  // Moving an element also takes the focus from it.
+  const target = focused.isConnected ? focused : parent.closest("section");
+  target?.focus({ preventScroll: true });
 }
 
 /**
@@ -145,7 +148,7 @@ export function nameButton(name, onOpen) {
   const button = element(
     "button",
     { type: "button", class: "link mono", "aria-haspopup": "dialog", "data-key": name, title: name },
-    element("bdi", {}, name),
+    element("bdi", {}, shortName(name)),
   );
   button.addEventListener("click", () => onOpen(name));
   return button;

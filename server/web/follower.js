@@ -128,6 +128,16 @@ export class Follower {
   }
 
   /**
+   * Marks the data as stale, until the next response, if the daemon has sent nothing since a request.
+   *
+   * @param {number} sentMs The time of the request, by the browser's clock.
+   */
+  checkResponseSince(sentMs) {
+    if (this.phase !== "live" || this.lastResponseMs > sentMs) return;
+    this.#setPhase("stale", "The server is not responding");
+  }
+
+  /**
    * Checks one page of names for detached holders that are gone. No event is sent when an exited daemon's
    * lock is resumed and released on a third daemon.
    *

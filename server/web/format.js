@@ -178,30 +178,55 @@ export function labelsOf({ labels = {} }) {
   return Object.entries(labels).map(([label, value]) => `${label}=${value}`).join(", ");
 }
 
+/** How many characters remain at each end of a shortened name. */
+const NAME_END_LENGTH = 50;
+
 /**
- * Returns a test for the text in the search box. A pattern selects names, as in the CLI. Plain text matches
- * if each of its words occurs in the name or in the details of its holders and waiters. Unlike in the CLI, a
- * trailing slash alone does not make a pattern, because people type `eu/` to find `invoice/eu/42`.
+ * Leaves out the middle of a very long name, because names usually differ at their ends.
+ *
+ * @param {string} name
+ */
+export function shortName(name) {
+  const characters = [...name];
+  if (characters.length <= 2 * NAME_END_LENGTH) return name;
+  return [...characters.slice(0, NAME_END_LENGTH), "…", ...characters.slice(-NAME_END_LENGTH)].join("");
+}
+
+/**
+ * Returns a test for the text in the search box, which ignores case. A pattern must match the whole name, or
+ * a whole detail of a holder or waiter. Of plain text, each word must occur in one of them. Unlike in the
+ * CLI, a trailing slash alone does not make a pattern, because people type `eu/` to find `invoice/eu/42`.
  *
  * @param {string} search
  * @returns {(name: string, parties: readonly Party[]) => boolean}
  */
 export function searchMatcher(search) {
-  const pattern = new NamePattern(search);
-  if (/\*|\\[\\/]/.test(search)) return (name) => pattern.matches(name);
-  const words = search.toLowerCase().split(/\s+/).filter(Boolean);
+  const lowerSearch = search.toLowerCase();
+  if (/\*|\\[\\/]/.test(search)) {
+    const pattern = new NamePattern(lowerSearch);
+    return (name, parties) => searchedTexts(name, parties).some((text) => pattern.matches(text));
+  }
+  const words = lowerSearch.split(/\s+/).filter(Boolean);
   if (words.length === 0) return () => true;
   return (name, parties) => {
-    const texts = parties.flatMap((party) => [
-      nameOf(party),
-      locationOf(party),
-      party.reason,
-      party.owner,
-      labelsOf(party),
-    ]);
-    const text = [name, ...texts].join("\n").toLowerCase();
+    const text = searchedTexts(name, parties).join("\n");
     return words.every((word) => text.includes(word));
   };
+}
+
+/**
+ * @param {string} name
+ * @param {readonly Party[]} parties
+ */
+function searchedTexts(name, parties) {
+  const details = parties.flatMap((party) => [
+    nameOf(party),
+    locationOf(party),
+    party.reason,
+    party.owner,
+    labelsOf(party),
+  ]);
+  return [name, ...details].map((text = "") => text.toLowerCase());
 }
 
 /**

@@ -11,7 +11,7 @@ import { byId, element, replaceAll, setText } from "./element.js";
 import { dateAndTime } from "./history_text.js";
 import { escapeName } from "./pattern.js";
 import { linkTo } from "./route.js";
-import { duration, formatCount, plural, shortDuration } from "./format.js";
+import { duration, formatCount, plural, shortDuration, shortName } from "./format.js";
 
 const STATUS_ORDER = ["failed", "postdated", "overdue", "running", "paused", "pending", "ok"];
 /**
@@ -89,6 +89,8 @@ export class JobPanel {
         if (!this.#expanded.has(name) || this.#mayControl.has(name)) continue;
         this.#mayControl.set(name, await this.#api.allows("break", name));
       }
+      // The outage is over, and the table shows whether a pause or resume took effect.
+      if (this.isOutdated) this.#controlError = "";
       this.#error = "";
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
@@ -201,7 +203,7 @@ export class JobPanel {
         title: name,
         "aria-expanded": String(isExpanded),
       },
-      name,
+      shortName(name),
     );
     button.addEventListener("click", () => {
       if (!this.#expanded.delete(name)) this.expand(name);
@@ -230,12 +232,12 @@ function headlineOf(jobs) {
   if (!first) return [];
   const title = jobs.length > 1
     ? `${plural(jobs.length, "job")} need attention`
-    : `Job ${first.name} ${ALERT_TEXTS[first.status]}`;
+    : `Job ${shortName(first.name)} ${ALERT_TEXTS[first.status]}`;
   const lines = jobs.slice(0, HEADLINE_JOBS_MAX).map((job) =>
     element(
       "li",
       {},
-      element("a", { class: "who", href: linkTo("jobs", { job: job.name }) }, job.name),
+      element("a", { class: "who", href: linkTo("jobs", { job: job.name }) }, shortName(job.name)),
       ...alertOf(job),
     )
   );

@@ -8,7 +8,7 @@
 /** @import { Api } from "./api.js" */
 import { ApiError } from "./api.js";
 import { HOLDERS_MAX } from "./board.js";
-import { bindCopyButton, byId, element, replaceAll, setText } from "./element.js";
+import { bindCopyButton, byId, element, nameButton, replaceAll, setText } from "./element.js";
 import { entryText, timeSeenFrom } from "./history_text.js";
 import { LimitForm } from "./limit_form.js";
 import { escapeName } from "./pattern.js";
@@ -38,6 +38,7 @@ const PARTIES_MAX = 100;
 export class NamePanel {
   #api;
   #onBreak;
+  #onOpen;
   #limitForm;
   #dialog = byId("name-dialog", HTMLDialogElement);
   #title = byId("name-title", HTMLElement);
@@ -52,11 +53,13 @@ export class NamePanel {
    * @param {object} options
    * @param {Api} options.api
    * @param {(breakable: Breakable) => void} options.onBreak
+   * @param {(name: string) => void} options.onOpen
    * @param {() => void} options.onClose
    */
-  constructor({ api, onBreak, onClose }) {
+  constructor({ api, onBreak, onOpen, onClose }) {
     this.#api = api;
     this.#onBreak = onBreak;
+    this.#onOpen = onOpen;
     this.#limitForm = new LimitForm({ api, onChange: () => this.poll() });
     bindCloseButtons(this.#dialog);
     bindCopyButton(byId("name-link", HTMLElement), () => location.href);
@@ -191,7 +194,7 @@ export class NamePanel {
         element(
           "article",
           { class: "lock" },
-          element("p", {}, party.path ?? name),
+          element("p", {}, nameButton(party.path ?? name, this.#onOpen)),
           ...partyDetails(party, now),
         )
       ),

@@ -27,7 +27,7 @@ Deno.test({
     ok(await tab.page.isVisible("#access-key-dialog"));
     await tab.signIn("nobody");
     await tab.shows("#state", "No access");
-    await tab.shows("#access-key-why", "Authentication");
+    await tab.shows("#access-key-error", "Authentication failed");
     equal(await tab.count("#lock-rows > tr"), 0);
 
     await tab.signIn("reader");

@@ -35,7 +35,7 @@ async function assertNoSecrets(tab: Visit): Promise<void> {
 test("a right key clears the failure of a wrong one, and nothing is claimed before", async ({ visit }) => {
   const tab = await visit();
   await tab.signIn("nobody");
-  await tab.shows("#access-key-why", "Authentication failed");
+  await tab.shows("#access-key-error", "Authentication failed");
   await tab.shows("#identity", "Not signed in");
   for (const id of ["locks", "jobs", "sessions"]) {
     await tab.shows(`#${id}-empty`, /^Not shown\. Sign in with an access key\.$/);
