@@ -51,8 +51,8 @@ export interface Observation extends DatabaseState {
 export function assessHealth(
   { servers: reports, etcd, postgres, reason, rival, hostCount = 0, wallMs }: Observation,
 ): Health {
-  const problems = differences(reports);
-  const warnings: string[] = [];
+  const problems = clockProblems(reports);
+  const warnings = accessKeyWarnings(reports);
   // If every host is slow, none is to blame, and stopping one makes nothing worse.
   const isAllSlow = reports.every(({ speed }) => speed?.state === "slow");
   if (isAllSlow) warnings.push("Every server has a slow disk or network.");
@@ -109,19 +109,23 @@ function stalledConnections(servers: readonly ServerReport[], etcd: EtcdState | 
   );
 }
 
-/** Describes what must be the same on all servers, but is not [P-164]. */
-function differences(servers: readonly ServerReport[]): string[] {
-  const problems = wrongClocks(servers).map(({ name }) =>
+function clockProblems(servers: readonly ServerReport[]): string[] {
+  return wrongClocks(servers).map(({ name }) =>
     `The clock of server ${name} differs from the others by over ${CLOCK_DIFFERENCE_MS_MAX / 1_000} s.`
   );
+}
+
+/**
+ * Keys in variables change with one restart after another, and each restart waits for a healthy cluster. So
+ * different keys cannot be a problem [P-164].
+ */
+function accessKeyWarnings(servers: readonly ServerReport[]): string[] {
   const active = servers.find(({ role }) => role === "active");
-  for (const { name, accessKeys } of servers) {
-    if (!active || accessKeys === undefined || accessKeys === active.accessKeys) continue;
-    problems.push(
-      `The access keys of server ${name} differ from those of the active server, ${active.name}.`,
+  if (!active) return [];
+  return servers.filter(({ accessKeys }) => accessKeys !== undefined && accessKeys !== active.accessKeys)
+    .map(({ name }) =>
+      `The access keys of server ${name} differ from those of the active server, ${active.name}.`
     );
-  }
-  return problems;
 }
 
 /** Returns the servers whose clock no majority agrees with. Of two that differ, either may be wrong. */

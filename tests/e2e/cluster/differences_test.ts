@@ -7,7 +7,7 @@ import { runCommand } from "../../support/daemon/command.ts";
 import { temporaryDirectory } from "../../support/daemon/daemon.ts";
 import { TestCluster } from "../../support/etcd/test_cluster.ts";
 
-Deno.test("[P-164] health is degraded until a key is revoked on every server", async () => {
+Deno.test("[P-164] health warns, and stays healthy, until a key is revoked on every server", async () => {
   using directory = temporaryDirectory();
   await using cluster = new TestCluster();
   const fileOf = (name: string) => `${directory.path}/${name}`;
@@ -17,21 +17,25 @@ Deno.test("[P-164] health is degraded until a key is revoked on every server", a
   writeAccessKeys(fileOf("b"), { eve: "acquire:*", ops: "admin:*" });
   const [active, standby] = [await start("a"), await start("b")];
   await using client = await connect(active.url, { accessKey: testAccessKey("ops") });
-  const problems = async () => (await client.administrator.health()).problems;
+  const warnings = async () => {
+    const { problems, warnings } = await client.administrator.health();
+    deepEqual(problems, []);
+    return warnings;
+  };
   const differing = ["The access keys of server b differ from those of the active server, a."];
-  deepEqual(await problems(), []);
+  deepEqual(await warnings(), []);
 
   writeAccessKeys(fileOf("a"), { ops: "admin:*" });
   await active.daemon.reload();
-  deepEqual(await problems(), differing);
+  deepEqual(await warnings(), differing);
 
   writeAccessKeys(fileOf("b"), { ops: "admin,break:*" });
   await standby.daemon.reload();
-  deepEqual(await problems(), differing);
+  deepEqual(await warnings(), differing);
 
   writeAccessKeys(fileOf("b"), { ops: "admin:*" });
   await standby.daemon.reload();
-  deepEqual(await problems(), []);
+  deepEqual(await warnings(), []);
 });
 
 Deno.test("[P-164] status and once name an active server whose clock is ten minutes ahead", async () => {

@@ -48,9 +48,9 @@ Deno.test({
     await test.step("[P-164] a key that was added on only one server is added everywhere", async () => {
       await run(`distrilock init secrets --clients extra
         ssh root@$server sh <secrets/servers/$server/install.sh`);
-      await untilStatus(/^Degraded: The access keys of server/m);
+      await untilStatus(/^Warning: The access keys of server/m);
       await run(runbookBlock("Access keys differ between servers"));
-      await untilStatus(/^health +healthy$/m);
+      await untilStatus(/^(?![^]*The access keys of server)[^]*\nhealth +healthy\n/);
     });
 
     await test.step("etcd's space is reclaimed", async () => {
