@@ -92,7 +92,9 @@ export async function sessions(args: ParsedArgs): Promise<void> {
 
 function sessionTable(found: readonly SessionState[], tableOptions: TableOptions): string {
   const { nowMs, isWide } = tableOptions;
-  const rows = found.map(({ session, state, since, expires, locks, waits, client, transport }) => ({
+  const rows = found.map((
+    { session, state, since, expires, locks, waits, client, transport, subject, keyId },
+  ) => ({
     SESSION: session,
     // A lease has no connection.
     STATE: transport === "lease" ? transport : state,
@@ -100,10 +102,21 @@ function sessionTable(found: readonly SessionState[], tableOptions: TableOptions
     ENDS: expires === undefined ? "" : `in ${age(expires - nowMs)}`,
     LOCKS: String(locks),
     WAITS: String(waits),
+    KEY: keyId === undefined ? "" : `${subject} ${keyId}`,
     CLIENT: clientText(client),
     TRANSPORT: isWide ? transport : "",
   }));
-  const headings = ["SESSION", "STATE", "FOR", "ENDS", "LOCKS", "WAITS", "CLIENT", "TRANSPORT"] as const;
+  const headings = [
+    "SESSION",
+    "STATE",
+    "FOR",
+    "ENDS",
+    "LOCKS",
+    "WAITS",
+    "KEY",
+    "CLIENT",
+    "TRANSPORT",
+  ] as const;
   return table(headings, rows, tableOptions);
 }
 

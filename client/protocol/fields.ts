@@ -577,6 +577,8 @@ export interface SessionState {
   readonly session: string;
   /** The authenticated subject of the access key. In contrast, {@link client} is self-reported. */
   readonly subject?: string;
+  /** The first 8 hex digits of the access key's SHA-256 digest, as in the server's access keys. */
+  readonly keyId?: string;
   readonly client?: ClientProfile;
   /** Whether the session has a connection now. */
   readonly state: "connected" | "detached";

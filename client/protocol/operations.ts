@@ -809,6 +809,7 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
   sessionState: {
     session: "text",
     subject: "text?",
+    keyId: "text?",
     client: "profile?",
     state: "connection",
     transport: "text",

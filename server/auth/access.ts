@@ -33,6 +33,8 @@ export interface Rule {
 export interface Access {
   /** The identity behind the access key. Keys with the same subject count as the same user. */
   readonly subject: string;
+  /** The start of the access key's digest [P-210]. Undefined if there is no key, or if it is unknown. */
+  readonly keyId?: string | undefined;
   /** The account for quotas: the subject, or the address of an anonymous client. */
   readonly account: string;
   /** Why access was revoked, as a clause for an error message. Once set, every permission check fails. */

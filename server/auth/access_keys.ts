@@ -32,6 +32,8 @@ import { strayCharacterAdvice } from "./stray_characters.ts";
 /** The map key of the entry for anonymous clients. */
 const ANONYMOUS_KEY = "";
 const BLINDING_KEY_BYTES = 32;
+/** Enough of a digest to find its line among the access keys. */
+const KEY_ID_BYTES = 4;
 /** Authentication failures are logged at most once per interval. */
 const FAILURE_LOG_INTERVAL_MS = 1_000;
 
@@ -111,8 +113,9 @@ export class KeyAuthenticator implements Authenticator {
     const key = unquoted === undefined ? presentedKey : this.#blind(accessKeyDigest(unquoted));
     const entry = this.#find(key);
     if (entry && isPlausible) {
-      const { subject } = entry;
-      return this.#accessOf(key, { subject, account: accessKey === undefined ? peer ?? subject : subject });
+      const { subject, digest } = entry;
+      const account = accessKey === undefined ? peer ?? subject : subject;
+      return this.#accessOf(key, { subject, account, keyId: digest?.toString("hex", 0, KEY_ID_BYTES) });
     }
     this.#logFailure(peer);
     if (accessKey === undefined) refuse("UNAUTHENTICATED", "Authentication required: provide an access key.");
@@ -137,7 +140,7 @@ export class KeyAuthenticator implements Authenticator {
     return entry && entry.expiresWallMs > this.#clock.wallMs() ? entry : undefined;
   }
 
-  #accessOf(key: string, owner: Pick<Access, "subject" | "account">): Access {
+  #accessOf(key: string, owner: Pick<Access, "subject" | "account" | "keyId">): Access {
     /** A key that was reassigned to another subject counts as revoked. */
     const rules = () => {
       const entry = this.#find(key);

@@ -190,10 +190,13 @@ export class Administration {
     const { sessions } = this.#options;
     const { epochMs } = sessions.store;
     const { id, client, sinceMs, graceMs, subject } = locks;
-    const { state, transport, dueMs } = sessions.find(id) ?? LEASE_KEY;
+    const session = sessions.find(id);
+    const { state, transport, dueMs } = session ?? LEASE_KEY;
+    const keyId = session?.access.keyId;
     return {
       session: id,
       subject,
+      ...(keyId === undefined ? {} : { keyId }),
       ...(client ? { client } : {}),
       state: state === "detached" ? "detached" : "connected",
       transport,

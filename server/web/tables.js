@@ -404,6 +404,7 @@ function groupsOf(sessions) {
 
 class SessionRow {
   element;
+  #key = element("span", { class: "key hint" });
   #state = element("span", { class: "tag" });
   #age = element("span", { class: "num" });
   #locks = element("span", { class: "num" });
@@ -421,6 +422,7 @@ class SessionRow {
         { role: "rowheader", scope: "row" },
         element("bdi", { class: "who" }, name),
         element("bdi", { class: "hint" }, ` ${locationOf(session)}`),
+        this.#key,
       ),
       cell("state", this.#state),
       cell("age", this.#age),
@@ -434,7 +436,9 @@ class SessionRow {
    * @param {SessionGroup} session
    * @param {number} now
    */
-  show({ state: connection, transport, since, grace, expires, locks, waits, count }, now) {
+  show({ state: connection, transport, since, grace, expires, locks, waits, count, subject, keyId }, now) {
+    // A session can be resumed with another key.
+    setText(this.#key, keyId === undefined ? "" : `Key: ${subject} ${keyId}`);
     // A lease has no connection.
     const state = transport === "lease" ? "lease" : connection;
     this.#state.dataset["state"] = state;

@@ -1,5 +1,7 @@
 // The web UI when things move, fail or are mistyped while an operator is using it.
 import { equal, ok } from "node:assert/strict";
+import { accessKeyDigest } from "../../../server/auth/access_keys.ts";
+import { testAccessKey } from "../../support/daemon/access_keys.ts";
 import { browserTests, PHONE } from "./fixture.ts";
 
 const test = browserTests();
@@ -96,3 +98,10 @@ test("a very long name keeps its row short, and is whole in its panel", async ({
   await tab.page.click("#lock-rows button");
   await tab.shows("#name-title", name);
 });
+
+test("[P-210] a session shows which key it uses", async ({ visit }) => {
+  const tab = await visit({ hash: "#view=server", ...PHONE });
+  await tab.signIn("admin");
+  const digest = accessKeyDigest(testAccessKey("admin")).toString("hex");
+  await tab.shows("#session-rows", `Key: admin ${digest.slice(0, 8)} `);
+}, { accessKeys: { admin: "read,acquire,admin:*" } });

@@ -1,0 +1,34 @@
+// What operators see while they replace an access key.
+import { doesNotMatch, match } from "node:assert/strict";
+import { connect } from "../../../client/mod.ts";
+import { accessKeyDigest } from "../../../server/auth/access_keys.ts";
+import { testAccessKey } from "../../support/daemon/access_keys.ts";
+import { runCommand } from "../../support/daemon/command.ts";
+import { startDaemonProcess } from "../../support/daemon/daemon.ts";
+
+const digestOf = (key: string) => accessKeyDigest(testAccessKey(key)).toString("hex");
+
+/** Returns the variable with the key of `admin`, and these keys of `app`. */
+function variablesOf(...keys: string[]): { DISTRILOCK_ACCESS_KEYS_TEXT: string } {
+  const lines = keys.map((key) => `app sha256:${digestOf(key)} acquire:*`);
+  lines.push(`admin sha256:${digestOf("admin")} read,admin:*`);
+  return { DISTRILOCK_ACCESS_KEYS_TEXT: lines.join("\n") };
+}
+
+async function asAdmin(url: string, ...args: string[]): Promise<string> {
+  const environment = { DISTRILOCK_ACCESS_KEY: testAccessKey("admin") };
+  return (await runCommand(url, args, { environment })).output;
+}
+
+Deno.test("[P-210] sessions shows the start of each key's digest", async () => {
+  await using daemon = await startDaemonProcess({
+    environment: variablesOf("old", "new"),
+    permissions: ["-A"],
+  });
+  await using _late = await connect(daemon.url, { name: "late", accessKey: testAccessKey("old") });
+  await using _early = await connect(daemon.url, { name: "early", accessKey: testAccessKey("new") });
+  const output = await asAdmin(daemon.url, "sessions");
+  match(output, new RegExp(` app ${digestOf("old").slice(0, 8)} +late`));
+  match(output, new RegExp(` app ${digestOf("new").slice(0, 8)} +early`));
+  doesNotMatch(await asAdmin(daemon.url, "sessions", "-o", "json"), new RegExp(digestOf("old").slice(0, 9)));
+});
