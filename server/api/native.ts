@@ -241,7 +241,9 @@ export class NativeHandler implements ProtocolHandler, SessionListener {
       if (resume) this.#resume(id, resume, access);
       else this.#open(hello, access);
     } catch (error) {
-      this.#refuseHello(id, faultOf(error));
+      const fault = faultOf(error);
+      if (resume && fault.code === "UNAUTHENTICATED") this.#options.sessions.onKeyRefused(resume);
+      this.#refuseHello(id, fault);
     }
   }
 

@@ -113,6 +113,8 @@ export class Session implements Timed, Caller {
   state: LifecycleState = "open";
   /** The reason, if the daemon terminated the session. */
   endReason: string | undefined = undefined;
+  /** Whether the session is detached because its client's access key is no longer valid. */
+  isLockedOut = false;
   /** The client's permissions. */
   access: Access;
   /** Receives the session's effects. Only set while the session is open. */

@@ -46,7 +46,7 @@ import { briefMessage } from "../lock/responses.ts";
 import { Refusal, refuse, SHUTTING_DOWN } from "../runtime/refusal.ts";
 import { SortedKeys } from "../runtime/sorted_keys.ts";
 import type { RestoredSession, Store } from "../store/store.ts";
-import { type Access, accessOfRestored, type Authenticator } from "../auth/access.ts";
+import { type Access, accessOfRestored, type Authenticator, KEY_REVOKED } from "../auth/access.ts";
 import { AbsentWaiters } from "./absent_waiters.ts";
 import { Drain, type DrainHost } from "./drain.ts";
 import { EarlyReleases } from "./early_release.ts";
@@ -290,6 +290,7 @@ export class Sessions {
     this.#cancelGracePeriod(session);
     session.state = "open";
     session.access = access;
+    session.isLockedOut = false;
     session.listener = listener;
     session.transport = transport;
     this.store.updateSession(session.locks, session);
@@ -304,6 +305,16 @@ export class Sessions {
     return session && session.endReason === undefined && resumeId > session.lastResumeId
       ? session
       : undefined;
+  }
+
+  /**
+   * Records that a resume has failed because of its access key. After a restart, nothing else reveals that
+   * the key of a restored session has been removed [P-211].
+   */
+  onKeyRefused({ session: id, secret }: Resume): void {
+    const session = this.find(id);
+    const isAuthentic = (session?.secret ?? this.#decoy).matches(secret);
+    if (isAuthentic && session?.state === "detached") session.isLockedOut = true;
   }
 
   /** Returns the session if both the secret and the subject match. */
@@ -461,8 +472,10 @@ export class Sessions {
       // The subject has another valid key, as in a rotation, and the client keeps its locks if it resumes
       // with that. A proxy resumes with its client's old key, is refused, and then disconnects that client.
       if (graceMs > 0 && access.isReplaced) {
-        if (listener) session.detach(listener);
-        listener?.disconnect();
+        if (!listener) continue;
+        session.isLockedOut = true;
+        session.detach(listener);
+        listener.disconnect();
         continue;
       }
       this.audit("session.revoked", { session: id, subject, client, reason: ended });
@@ -627,8 +640,9 @@ export interface ResumeOptions {
 }
 
 /** A proxied session, or one without a grace period, is detached only if a daemon has failed. */
-function endingAfterGracePeriod({ graceMs, proxy }: Session): Ending {
+function endingAfterGracePeriod({ graceMs, proxy, isLockedOut }: Session): Ending {
   if (graceMs === 0 || proxy !== undefined) return SERVER_STOPPED;
+  if (isLockedOut) return { outcome: "kicked", why: KEY_REVOKED };
   return { outcome: "disconnected", why: `for ${graceMs / 1_000} s` };
 }
 
