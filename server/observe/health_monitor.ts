@@ -10,6 +10,7 @@ import type { Task, Timers } from "../runtime/deadlines.ts";
 import type { Log } from "../runtime/log.ts";
 import type { Notifier } from "./notifier.ts";
 import {
+  accessKeyDifferences,
   assessHealth,
   type DatabaseState,
   type HostReport,
@@ -25,6 +26,11 @@ export const PROBE_TIMEOUT_MS = 1_500;
 const INTERVAL_MS = 5_000;
 /** Longer than a rolling deployment runs additional servers. */
 const SURGE_MS = 600_000;
+/**
+ * Keys in variables change with one restart after another, and each restart waits for a healthy cluster. Keys
+ * that still differ afterwards are a problem, because a revoked key could work again after a failover.
+ */
+export const KEY_ROLLOUT_MS = 3_600_000;
 
 /** What a service can find out about its cluster. */
 export type ClusterView =
@@ -76,6 +82,7 @@ export class HealthMonitor {
   #isStopped = false;
   /** Since when more servers have been running than are expected. */
   #surgeSinceMs: number | undefined;
+  #keysDifferSinceMs = Infinity;
   /** The result of the last check. Undefined on a standby, and before the first check. */
   latest: Health | undefined;
   /** Whether the last check found that this server's clock may be wrong. */
@@ -123,7 +130,16 @@ export class HealthMonitor {
     for (const name of missing) servers.push({ name, role: "down" });
     const names = servers.map(({ name }) => name);
     this.#save("servers", database?.postgres ? this.#withoutSurge(names) : names);
-    const health = assessHealth({ servers, ...database, hostCount: cluster.hostCount, wallMs });
+    const doKeysDiffer = accessKeyDifferences(servers).length > 0;
+    this.#keysDifferSinceMs = doKeysDiffer ? Math.min(this.#keysDifferSinceMs, clock.now()) : Infinity;
+    const areKeysOverdue = clock.now() - this.#keysDifferSinceMs >= KEY_ROLLOUT_MS;
+    const health = assessHealth({
+      servers,
+      ...database,
+      hostCount: cluster.hostCount,
+      wallMs,
+      areKeysOverdue,
+    });
     return this.latest = { ...health, warnings: [...health.warnings, ...this.#options.checkLocks?.() ?? []] };
   }
 

@@ -41,6 +41,8 @@ export interface DatabaseState {
 }
 
 export interface Observation extends DatabaseState {
+  /** Whether access keys have differed for longer than a rolling restart takes. */
+  readonly areKeysOverdue?: boolean;
   readonly servers: readonly ServerReport[];
   /** With managed etcd, the number of hosts. It reveals a daemon that has never reached the active one. */
   readonly hostCount?: number | undefined;
@@ -49,10 +51,11 @@ export interface Observation extends DatabaseState {
 
 /** Findings are compared between checks, so their texts contain no figures that keep changing. */
 export function assessHealth(
-  { servers: reports, etcd, postgres, reason, rival, hostCount = 0, wallMs }: Observation,
+  { servers: reports, etcd, postgres, reason, rival, hostCount = 0, wallMs, areKeysOverdue }: Observation,
 ): Health {
   const problems = clockProblems(reports);
-  const warnings = accessKeyWarnings(reports);
+  const warnings: string[] = [];
+  (areKeysOverdue ? problems : warnings).push(...accessKeyDifferences(reports));
   // If every host is slow, none is to blame, and stopping one makes nothing worse.
   const isAllSlow = reports.every(({ speed }) => speed?.state === "slow");
   if (isAllSlow) warnings.push("Every server has a slow disk or network.");
@@ -115,11 +118,8 @@ function clockProblems(servers: readonly ServerReport[]): string[] {
   );
 }
 
-/**
- * Keys in variables change with one restart after another, and each restart waits for a healthy cluster. So
- * different keys cannot be a problem [P-164].
- */
-function accessKeyWarnings(servers: readonly ServerReport[]): string[] {
+/** Describes the servers whose access keys are not those of the active server [P-164]. */
+export function accessKeyDifferences(servers: readonly ServerReport[]): string[] {
   const active = servers.find(({ role }) => role === "active");
   if (!active) return [];
   return servers.filter(({ accessKeys }) => accessKeys !== undefined && accessKeys !== active.accessKeys)

@@ -19,6 +19,7 @@ import {
   nameOf,
   plural,
   shortDuration,
+  shortName,
 } from "./format.js";
 
 /** How many blockers to show, and how many names for each. */
@@ -239,7 +240,7 @@ export class BlockerSummary {
  * @returns {[subject: string, predicate: string]}
  */
 function titleOf(
-  { cause, holder, limit, slots, cycle = [], names: [name = ""], waitingCount, refusedCount },
+  { cause, holder, limit, slots, cycle = [], names: [fullName = ""], waitingCount, refusedCount },
 ) {
   if (cause === "cycle") {
     const members = [...new Set(cycle.map(nameAndHostOf))];
@@ -248,6 +249,7 @@ function titleOf(
       cycle.length === 1 ? "is deadlocked" : "are deadlocked",
     ];
   }
+  const name = shortName(fullName);
   const [waiting, refused] = [plural(waitingCount, "request"), plural(refusedCount, "request")];
   const and = (/** @type {string} */ ifWaiting, /** @type {string} */ ifRefused) =>
     [waitingCount > 0 && ifWaiting, refusedCount > 0 && ifRefused].filter(Boolean).join(" and ");
