@@ -38,8 +38,9 @@ import type { Config } from "./config/config.ts";
 import { isLoopback } from "./config/options.ts";
 import type { HistoryStorage } from "./history/entries.ts";
 import { LossLog } from "./history/loss_log.ts";
-import { HistoryQueries, type PeriodStart, type QueryStandbys, recordTerm } from "./history/queries.ts";
+import { HistoryQueries, type QueryStandbys } from "./history/queries.ts";
 import { HistoryRecorder } from "./history/recorder.ts";
+import { recordTerm, type TermStart } from "./history/terms.ts";
 import { Jobs } from "./jobs/jobs.ts";
 import type { Effect } from "./lock/commands.ts";
 import { SERVER_STOPPED, type TableObserver } from "./lock/observer.ts";
@@ -81,6 +82,7 @@ import type { Standby } from "./session/session.ts";
 import { type Daemons, Sessions } from "./session/sessions.ts";
 import type { Term } from "./store/election.ts";
 import type { LockFiles, LockFilesHost } from "./store/directory/lock_files/lock_files.ts";
+import { endingAfter } from "./store/recovery.ts";
 import { type RestoredSession, Store } from "./store/store.ts";
 import { storeIdOf } from "./store/store_id.ts";
 
@@ -164,7 +166,7 @@ export interface OpenedStore {
   /** The secret with which lease keys are hashed. */
   readonly keySecret: Uint8Array;
   /** The journal that confirms all output. */
-  readonly replication: Pick<Term, "wake" | "outage" | "heartbeat">;
+  readonly replication: Pick<Term, "wake" | "outage" | "heartbeat" | "timeline">;
   readonly cluster: ClusterView;
   /** Set on the active daemon. */
   readonly queryStandbys?: QueryStandbys;
@@ -180,6 +182,8 @@ interface RestoreOptions extends Pick<OpenedStore, "queryStandbys" | "cluster"> 
   readonly signal: AbortSignal;
   /** See `Standby.daemon`. */
   readonly daemonId: string;
+  /** See {@link Service.unconfirmedReleases}. A recovery must not report these locks as lost. */
+  readonly releases?: readonly EarlyRelease[];
 }
 
 /** A restored store, with the parts that it was opened with. */
@@ -215,6 +219,7 @@ export class Service {
   readonly #protocols: Protocols;
   /** Disposed when the term ends, because a deposed daemon must not record that locks have ended. */
   readonly #recording = new DisposableStack();
+  readonly #lossLog: LossLog;
   #state: State = { name: "starting" };
   #recorder: HistoryRecorder | undefined;
   #http: HttpServer | undefined;
@@ -226,6 +231,7 @@ export class Service {
     this.#operations = operations;
     this.#resources = resources;
     resources.use(this.#recording);
+    this.#lossLog = this.#recording.use(new LossLog(log));
     this.#locks = new LockCounters(clock, new NameClasses(config.metricClasses ?? []));
     const sessions = this.#sessions = new Sessions({
       store,
@@ -330,7 +336,7 @@ export class Service {
   static restore(
     context: ServiceContext,
     term: Term,
-    { signal, daemonId, ...standbys }: RestoreOptions,
+    { signal, daemonId, releases = [], ...standbys }: RestoreOptions,
   ): Promise<Service> {
     const { clock, limits, openLockFiles: open } = context;
     return Service.open(context, async (parts) => {
@@ -338,6 +344,7 @@ export class Service {
       const openLockFiles = open && ((host: LockFilesHost) => open(host, { ...parts, term }));
       const store = new Store({ ...parts, clock, limits, persistence, openLockFiles });
       parts.resources.defer(() => store.close());
+      for (const [session, lock] of releases) store.forgetRevoked(session, lock);
       const secrets = store.map<string>("secrets");
       if (!secrets.has("lease-keys")) secrets.set("lease-keys", randomString(KEY_SECRET_BYTES));
       return {
@@ -374,6 +381,12 @@ export class Service {
     log.warn("store.recovery", { ...fields, warning: message });
     notifier?.notify({ id: `store.recovery:${at}`, type: "store.recovery", text: message, fields });
     if (resumesIn > 0) this.#recorder?.addGap({ from: at, to: at + resumesIn, message });
+    const ending = endingAfter(cause);
+    for (const lock of this.#opened.store.takeRevoked()) {
+      this.#lossLog.onRevoked(lock, ending);
+      this.#locks.onRevoked(lock.kind);
+      this.#recorder?.onRevoked(lock, ending);
+    }
   }
 
   get guarantee(): Guarantee {
@@ -569,13 +582,14 @@ export class Service {
 
   /** Starts logging losses and recording the history. Returns the handler for queries, unless it is off. */
   #startHistory(): HistoryQueries | undefined {
-    const { history: storage, config, clock, serverName, log } = this.#context;
-    const { store, queryStandbys } = this.#opened;
+    const { history: storage, config, clock, serverName } = this.#context;
+    const { store, queryStandbys, daemons, replication } = this.#opened;
     const recording = this.#recording;
-    recording.defer(store.table.observe(recording.use(new LossLog(log))));
-    const terms = store.map<PeriodStart>("terms");
+    recording.defer(store.table.observe(this.#lossLog));
+    const terms = store.map<TermStart>("terms");
+    const term = { server: serverName, daemon: daemons?.ownId, timeline: replication.timeline };
     if (!storage) {
-      recordTerm(terms, { server: serverName, from: Math.round(clock.wallMs()) });
+      recordTerm(terms, { ...term, from: Math.round(clock.wallMs()) });
       return undefined;
     }
     const whenConfirmed = (deliver: () => void) =>
@@ -584,7 +598,7 @@ export class Service {
     const recorder = this.#recorder = new HistoryRecorder({ ...common, serverName, whenConfirmed });
     recording.defer(() => recorder.close());
     recording.defer(store.table.observe(recorder));
-    recordTerm(terms, { server: serverName, from: recorder.sinceWallMs });
+    recordTerm(terms, { ...term, from: recorder.sinceWallMs });
     return new HistoryQueries({ ...common, recorder, queryStandbys, terms, ageMsMax: config.historyAge });
   }
 

@@ -26,6 +26,12 @@ const HISTORY_LIMIT = 50;
 const TOP_LIMIT = 20;
 const TOP_RANGE_MS = MS_BY_UNIT.d;
 
+const INTERRUPTIONS = {
+  failover: "interrupted by a database failover",
+  outage: "lost contact with its store",
+  crash: "last seen before it failed",
+};
+
 const HEADINGS = [
   "REQUESTED",
   "NAME",
@@ -236,10 +242,10 @@ function blockerText(
 /** Returns a row for each end and start of a server between two periods. */
 function serverRows({ periods }: HistoryCoverage): Row[] {
   return periods.slice(1).flatMap((next, index) => {
-    const { server, to, state } = periods[index]!;
+    const { server, to, state, cause } = periods[index]!;
     const start = { time: next.from, CLIENT: `(server ${next.server})`, OUTCOME: "started serving" };
     if (state === "unknown") return [start];
-    const OUTCOME = state === "crashed" ? "last seen before it failed" : "stopped serving";
+    const OUTCOME = state === "crashed" ? INTERRUPTIONS[cause ?? "crash"] : "stopped serving";
     return [{ time: to, CLIENT: `(server ${server})`, OUTCOME }, start];
   });
 }

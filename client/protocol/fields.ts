@@ -40,6 +40,7 @@ export interface Values extends Records, Record<NumberType, number>, Record<Stri
   kind: LockKind;
   declaredKind: Exclude<LockKind, "lease">;
   periodState: ServerPeriod["state"];
+  periodCause: NonNullable<ServerPeriod["cause"]>;
 }
 type NumberType =
   | "id"
@@ -474,6 +475,11 @@ export interface ServerPeriod {
   readonly to: number;
   /** `crashed` includes a server that was replaced. `unknown` means that its history is unavailable. */
   readonly state: "running" | "stopped" | "crashed" | "unknown";
+  /**
+   * Set if the store has ended a `crashed` period: the database has failed over, or the server has lost
+   * contact with its store and later continued ([P-215]).
+   */
+  readonly cause?: "failover" | "outage" | undefined;
 }
 
 /** What the history knows about the time range of a query. Without gaps, the result is complete. */

@@ -774,7 +774,7 @@ export const RECORDS: { readonly [R in keyof Records]: { readonly [F in keyof Re
     limitedBy: "text?",
   },
   historyGap: { from: "time", to: "time", message: "text" },
-  serverPeriod: { server: "text", from: "time", to: "time", state: "periodState" },
+  serverPeriod: { server: "text", from: "time", to: "time", state: "periodState", cause: "periodCause?" },
   historyBucket: { from: "time", holds: "count", waits: "count", failures: "count", losses: "count" },
   nameRanking: {
     name: "text",

@@ -563,7 +563,8 @@ export class ClusterNode {
     try {
       const queryStandbys: QueryStandbys = (query, timeoutMs) => standbys.call("history", query, timeoutMs);
       const view = { queryStandbys, cluster: this.#viewThrough(standbys) };
-      const service = await Service.restore(this.#context, term, { ...view, signal, daemonId: this.#id });
+      const options = { ...view, signal, daemonId: this.#id, releases: this.#owedReleases };
+      const service = await Service.restore(this.#context, term, options);
       if (signal.aborted || this.#isStopping) return await service.close();
       term.serve(service);
       this.#become({ name: "active", term, standbys, service });

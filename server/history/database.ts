@@ -85,7 +85,7 @@ const RANKING_COLUMNS = `
   max(0, coalesce(max(min(ended, :now) - granted), 0)) AS longestHold
 `;
 
-type Period = Batch["period"] | ServerPeriod;
+type Period = Batch["period"] | Omit<ServerPeriod, "cause">;
 type Parameters = Record<string, SQLInputValue>;
 
 export class HistoryDatabase {

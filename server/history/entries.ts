@@ -52,7 +52,7 @@ export interface RequestRecord {
 /** What a recorder writes at once. */
 export interface Batch {
   /** The recorder's life, as far as it is written completely with this batch. */
-  readonly period: Omit<ServerPeriod, "state">;
+  readonly period: Omit<ServerPeriod, "state" | "cause">;
   readonly records: readonly RequestRecord[];
   readonly gaps: readonly HistoryGap[];
 }

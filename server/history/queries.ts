@@ -14,7 +14,6 @@ import type {
   HistoryGap,
   HistoryOverview,
   HistoryPage,
-  ServerPeriod,
   TopPage,
 } from "../../client/protocol/messages.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
@@ -23,6 +22,7 @@ import { within } from "../runtime/within.ts";
 import type { HistoryStorage, Query, QueryResult, RecordedEntry } from "./entries.ts";
 import { Ranking } from "./ranking.ts";
 import { HEARTBEAT_MS, type HistoryRecorder, NOTABLE_MS, ORDINARY_OUTCOMES } from "./recorder.ts";
+import { interruptionText, TERMS_MAX, type TermStart, withCause } from "./terms.ts";
 
 /** How long a query waits for the latest entries to be written, and for its results. */
 const FLUSH_TIMEOUT_MS = 1_000;
@@ -30,7 +30,6 @@ const QUERY_TIMEOUT_MS = 10_000;
 const CONCURRENT_QUERIES_MAX = 16;
 /** Keeps a response well within a connection's output buffer. */
 const RESPONSE_BYTES_MAX = 400_000;
-const TERMS_MAX = 100;
 const { s: SECOND_MS, m: MINUTE_MS, h: HOUR_MS, d: DAY_MS } = MS_BY_UNIT;
 /** The intervals of an overview. Longer ones are whole days. */
 const STEPS_MS = [
@@ -42,9 +41,6 @@ const STEPS_MS = [
 export type HistoryRequest = Checked<"history"> | Checked<"top"> | Checked<"overview">;
 type HistoryResponse = HistoryPage | TopPage | HistoryOverview;
 
-/** The start of a period in which a daemon of the cluster was active. */
-export type PeriodStart = Pick<ServerPeriod, "server" | "from">;
-
 /** Resolves to the results of the standbys that respond in time. */
 export type QueryStandbys = (query: Query, timeoutMs: number) => Promise<QueryResult[]>;
 
@@ -54,16 +50,7 @@ export interface HistoryQueriesOptions {
   readonly clock: Clock;
   readonly ageMsMax: number;
   readonly queryStandbys: QueryStandbys | undefined;
-  /**
-   * When the recent terms began. The map is journaled, so the active daemon knows whose history is missing.
-   */
-  readonly terms: Map<string, PeriodStart>;
-}
-
-/** Journals the start of a term, also if the daemon keeps no history. */
-export function recordTerm(terms: Map<string, PeriodStart>, start: PeriodStart): void {
-  terms.set(String(start.from), start);
-  for (const key of [...terms.keys()].slice(0, -TERMS_MAX)) terms.delete(key);
+  readonly terms: ReadonlyMap<string, TermStart>;
 }
 
 export class HistoryQueries {
@@ -102,7 +89,18 @@ export class HistoryQueries {
     const coverage = { periods, gaps: isBehind || !isFlushed ? [...gaps, late] : gaps };
     if (request.op === "top") return { ...rank(results, request), ...coverage };
     if (request.op === "overview") return { step: query.stepMs!, buckets: addUp(results), ...coverage };
-    return { ...await this.#page(results, query, request), ...coverage };
+    return { ...await this.#page(await this.#bridgeOutage(results, query), query, request), ...coverage };
+  }
+
+  /**
+   * Repeats a query that begins between two periods, from the end of the earlier one. The journal's time can
+   * stand still meanwhile, so a request that has outlasted the outage may have no part that covers it.
+   */
+  async #bridgeOutage(results: QueryResult[], query: Query): Promise<QueryResult[]> {
+    const last = results.flatMap(({ periods }) => periods).filter(({ from }) => from <= query.since)
+      .sort((a, b) => a.from - b.from).at(-1);
+    if (!last || last.state === "running" || last.to >= query.since) return results;
+    return await this.#collect({ ...query, since: last.to });
   }
 
   /** Completes the requests that a restart or failover has interrupted, and chooses the latest entries. */
@@ -155,10 +153,12 @@ export class HistoryQueries {
     hasStart: boolean,
   ): HistoryCoverage {
     const { storage, recorder, ageMsMax } = this.#options;
-    const periods = results.flatMap(({ periods }) => periods)
-      .map((period) => period.from === recorder.sinceWallMs ? { ...period, to: now } : period);
-    const gaps: HistoryGap[] = results.flatMap(({ gaps }) => gaps);
     const terms = [...this.#options.terms.values()];
+    const periods = results.flatMap(({ periods }) => periods)
+      .map((period) =>
+        period.from === recorder.sinceWallMs ? { ...period, to: now } : withCause(period, terms)
+      );
+    const gaps: HistoryGap[] = results.flatMap(({ gaps }) => gaps);
     const oldestKept = now - ageMsMax;
     for (const [index, { server, from }] of terms.entries()) {
       const to = terms[index + 1]?.from ?? now;
@@ -173,9 +173,10 @@ export class HistoryQueries {
       else gaps.push({ from, to, message });
     }
     periods.sort((a, b) => a.from - b.from);
-    for (const [index, { server, to, state }] of periods.slice(0, -1).entries()) {
+    for (const [index, period] of periods.slice(0, -1).entries()) {
+      const { to, state } = period;
       if (state === "stopped" || state === "unknown") continue;
-      const message = `Server ${server} crashed or was replaced, so its last entries may be missing.`;
+      const message = interruptionText(period);
       // The next server's clock may be behind.
       gaps.push({ from: to, to: Math.max(to + HEARTBEAT_MS, periods[index + 1]!.from), message });
     }
@@ -242,6 +243,10 @@ function isInterrupted({ outcome }: RecordedEntry): boolean {
   return outcome === "server-stopped" || outcome === "unknown";
 }
 
+function isRevoked({ outcome, restored }: RecordedEntry): boolean {
+  return outcome === "revoked" && restored !== undefined;
+}
+
 function isPart(entry: RecordedEntry): boolean {
   return entry.restored !== undefined || isInterrupted(entry);
 }
@@ -257,7 +262,10 @@ function joinParts(found: readonly RecordedEntry[], parts: readonly RecordedEntr
   const continued = new Set<RecordedEntry>();
   const interrupted = new Map<string, RecordedEntry>();
   const startOf = ({ restored, requested }: RecordedEntry) => restored ?? requested;
-  for (const part of distinct([...found, ...parts]).sort((a, b) => startOf(a) - startOf(b))) {
+  // A lock that a recovery has revoked comes before its reservation, which is restored at the same time.
+  const byStart = (a: RecordedEntry, b: RecordedEntry) =>
+    startOf(a) - startOf(b) || Number(isRevoked(b)) - Number(isRevoked(a));
+  for (const part of distinct([...found, ...parts]).sort(byStart)) {
     const keyOf = (slot?: number) => JSON.stringify([part.session, part.request, part.name, slot]);
     const key = keyOf(part.granted === undefined ? undefined : part.slot ?? 0);
     // A request that was still waiting had no slot yet.
@@ -275,7 +283,7 @@ function joinParts(found: readonly RecordedEntry[], parts: readonly RecordedEntr
       const changed = Math.max(earlier.ended!, part.requested);
       entry = { ...part, requested: changed, granted: changed };
     }
-    if (isInterrupted(entry)) interrupted.set(key, entry);
+    if (isInterrupted(entry) || isRevoked(entry)) interrupted.set(key, entry);
     if (isFound) joined.add(entry);
   }
   return [...joined].filter((entry) => !continued.has(entry)).sort((a, b) => a.requested - b.requested);

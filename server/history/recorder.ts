@@ -15,6 +15,7 @@ import { Conversion, type LockRequest, requestOf, type Waiter } from "../lock/re
 import { isSubtreeName, withoutSlot } from "../lock/internal_names.ts";
 import { ChurnMap } from "../runtime/churn_map.ts";
 import { type Clock, epochMsOf } from "../runtime/clock.ts";
+import type { RevokedLock } from "../store/revoked_locks.ts";
 import {
   DROPPED_ENTRIES,
   type HistoryStorage,
@@ -162,6 +163,18 @@ export class HistoryRecorder implements TableObserver {
     const entries = this.#entriesOf(waiter, progress, ending, now);
     this.#bucket = Math.max(0, this.#bucket - entries.length);
     if (entries.length > 0) this.#finished.push({ entries, importance, key });
+  }
+
+  /** Records a lock that a recovery has ended, as the last part of its hold. No load may drop it. */
+  onRevoked({ sinceMs, entries, ...holder }: RevokedLock, ending: Ending): void {
+    const restored = this.sinceWallMs;
+    // A part that is granted as it is restored would count as another grant.
+    const granted = Math.min(this.#wallMs(sinceMs), restored - 1);
+    const times = { requested: granted, granted, restored, ended: this.#wallMs(this.#options.clock.now()) };
+    const recorded = entries.filter(({ mode }) => mode !== "NL")
+      .map((entry) => ({ ...entry, ...holder, ...times, ...ending }));
+    if (recorded.length === 0) return;
+    this.#finished.push({ entries: recorded, importance: IMPORTANCE.loss, key: undefined });
   }
 
   onLimit({ name, slots: limit, by, session, request }: LimitChange): void {

@@ -192,6 +192,11 @@ export class LockCounters implements TableObserver {
     if (loss) this.losses[KINDS.indexOf(kind)]![loss]++;
   }
 
+  /** Counts a lock that a recovery has ended. */
+  onRevoked(kind: LockKind | undefined): void {
+    this.losses[KINDS.indexOf(kind)]!.store++;
+  }
+
   #countDeadlock(waiter: Waiter): void {
     const className = this.#classes.names[this.#classes.of(requestOf(waiter).command.names[0]!)]!;
     this.deadlocks.set(className, this.deadlocks.get(className)! + 1);

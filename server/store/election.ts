@@ -154,6 +154,8 @@ export interface Term {
   readonly socket?: string | undefined;
   /** On NFS, the name of the daemon whose journal was recovered. */
   readonly predecessor?: string | undefined;
+  /** PostgreSQL's timeline, which each promotion changes. */
+  readonly timeline?: number | undefined;
   /** Resolves when the term has ended. Rejects only on an internal error. */
   readonly ended: Promise<TermEnd>;
   /** Whether the store has recently confirmed that this daemon is active. */

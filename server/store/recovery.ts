@@ -19,13 +19,14 @@
  * @module
  */
 import type { RecoveryCause, RecoveryStatus } from "../../client/protocol/messages.ts";
-import type { SessionId } from "../lock/commands.ts";
+import type { Ending, SessionId } from "../lock/commands.ts";
 import { isKeptSession, keptSessionId } from "../lock/minimum_hold.ts";
 import { graceMsOf } from "../lock/request.ts";
 import type { Clock } from "../runtime/clock.ts";
 import type { Task, Timers } from "../runtime/deadlines.ts";
 import type { JournalRecord, SavedLock, SavedSession } from "./journal/records.ts";
 import type { Replay } from "./journal/replay.ts";
+import { revokedRows } from "./revoked_locks.ts";
 
 /** The pause if the grace periods of the missing sessions are unknown. */
 export const UNKNOWN_GRACE_MS = 60_000;
@@ -100,8 +101,8 @@ export function requestRecovery(
   const pauses = pauseMs === undefined ? pausesFor(replay, pauseMsMin) : { pauseMs };
   const records: JournalRecord[] = [];
   for (const lock of replay.requests()) {
-    if (cause !== "power") records.push(...disown(lock, tokenFloor));
-    else if (!wasSynced(lock, pauses.pauseMs)) records.push([lock.id, lock.lock]);
+    if (cause !== "power") records.push(...disown(lock, tokenFloor), ...revokedRows(lock));
+    else if (!wasSynced(lock, pauses.pauseMs)) records.push([lock.id, lock.lock], ...revokedRows(lock));
   }
   records.push({
     map: "recovery",
@@ -181,6 +182,11 @@ export function describeLoss({ cause, pauseMs, jobPauseMs, tokenFloor }: Loss): 
     "outlasts the pause, so stop its holder. All values are marked invalid, and recent jobs may run again. " +
     `${tokens} If your resources have seen a higher token, ` +
     'run "distrilock repair --tokens-above".';
+}
+
+/** Describes the end of the locks that a recovery has taken from their holders. */
+export function endingAfter(cause: RecoveryCause): Ending {
+  return { outcome: "revoked", why: `after ${CAUSES[cause]}` };
 }
 
 function seconds(ms: number): string {

@@ -51,6 +51,7 @@ import type { Replay, ReplayedSession } from "./journal/replay.ts";
 import type { ExternalMode, LockFiles, LockFilesHost } from "./directory/lock_files/lock_files.ts";
 import { type Loss, Recovery } from "./recovery.ts";
 import { Reservations } from "./reservations.ts";
+import { revokedKey, type RevokedLock } from "./revoked_locks.ts";
 import { Values } from "./values.ts";
 
 /** A session is paused while this many of its requests wait for an NFS worker. */
@@ -129,6 +130,7 @@ export class Store implements Admitter {
   readonly #files: LockFiles | undefined;
   /** The jobs' records, by name. */
   readonly #jobs: ReadonlyMap<string, unknown>;
+  readonly #revoked: Map<string, RevokedLock>;
   readonly #queries = new Map<SessionId, Queries>();
   /** The last token of a store without persistence. */
   #token = 0;
@@ -160,6 +162,7 @@ export class Store implements Admitter {
       epochMs,
     });
     this.#jobs = this.map("jobs");
+    this.#revoked = this.map("revoked");
     this.recovery = new Recovery({
       saved: this.map("recovery"),
       clock,
@@ -323,6 +326,19 @@ export class Store implements Admitter {
     this.reservations.restore(
       this.table.reserve(command, client, { entries, ttlMs }, this.#options.clock.now()),
     );
+  }
+
+  /** Removes and returns the locks that a recovery has ended. Their `sinceMs` is monotonic. */
+  takeRevoked(): RevokedLock[] {
+    const epochMs = this.#persistence?.epochMs ?? 0;
+    const locks = [...this.#revoked.values()].map((lock) => ({ ...lock, sinceMs: lock.sinceMs - epochMs }));
+    for (const key of [...this.#revoked.keys()]) this.#revoked.delete(key);
+    return locks;
+  }
+
+  /** Keeps a lock from counting as revoked, because its holder had released it. */
+  forgetRevoked(session: SessionId, lock: number): void {
+    this.#revoked.delete(revokedKey(session, lock));
   }
 
   #applyRecovery({ tokenFloor, isDoubtful }: Loss & { readonly isDoubtful: boolean }): void {

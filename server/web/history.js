@@ -19,6 +19,7 @@ import {
   isLimitChange,
   isLoss,
   outcomeText,
+  periodEndText,
   timeSeenFrom,
   waitText,
 } from "./history_text.js";
@@ -140,7 +141,9 @@ export class HistoryView {
       const isPartial = more && entries.every(isLoss);
       const parts = [
         lossCount > 0 && `${isPartial ? "at least " : ""}${plural(lossCount, "lock")} lost`,
-        periods.some(({ state }) => state === "crashed") && "a server crashed",
+        periods.some(({ cause }) => cause === "failover") && "the database failed over",
+        periods.some(({ cause }) => cause === "outage") && "a server lost contact with its store",
+        periods.some(({ state, cause }) => state === "crashed" && !cause) && "a server crashed",
       ].filter(Boolean);
       setText(byId("recent-text", HTMLElement), `In the last hour: ${parts.join(", and ")}.`);
       line.hidden = parts.length === 0;
@@ -487,11 +490,10 @@ function folded(texts, noun) {
 
 /** @param {HistoryPage["periods"]} periods */
 function outageTexts(periods) {
-  return periods.flatMap(({ server, to, state }, index) => {
+  return periods.flatMap((period, index) => {
     const next = periods[index + 1];
     if (!next) return [];
-    const end = state === "crashed" ? "crashed or was replaced shortly after" : "stopped serving at";
-    const before = state === "unknown" ? "" : `Server ${server} ${end} ${dateAndTime(to)}. `;
+    const before = period.state === "unknown" ? "" : `${periodEndText(period)} `;
     return [`${before}Server ${next.server} started serving at ${dateAndTime(next.from)}.`];
   });
 }

@@ -4,7 +4,7 @@
  * @module
  */
 /** @import { HISTORY_OUTCOMES } from "../../client/protocol/history.ts" */
-/** @import { HistoryEntry } from "../../client/protocol/messages.ts" */
+/** @import { HistoryEntry, ServerPeriod } from "../../client/protocol/messages.ts" */
 import { clockTime, duration, isStandby, kindText, limitText, nameAndHostOf } from "./format.js";
 
 /** The type keeps these texts equal to the CLI's. @type {typeof HISTORY_OUTCOMES} */
@@ -120,6 +120,19 @@ export function entryText(entry) {
     held !== undefined && `held ${elapsed(held)} with token ${token}`,
     `${outcomeText(entry)}${ended === undefined ? "" : ` at ${dateAndTime(ended)}`}`,
   ].filter(Boolean).join(", ");
+}
+
+/**
+ * Says when and why a server stopped granting locks.
+ *
+ * @param {ServerPeriod} period
+ */
+export function periodEndText({ server, to, state, cause }) {
+  const time = dateAndTime(to);
+  if (cause === "failover") return `The database failed over shortly after ${time}.`;
+  if (cause === "outage") return `Server ${server} lost contact with its store shortly after ${time}.`;
+  if (state === "crashed") return `Server ${server} crashed or was replaced shortly after ${time}.`;
+  return `Server ${server} stopped serving at ${time}.`;
 }
 
 /**

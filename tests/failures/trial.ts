@@ -9,6 +9,7 @@ import type { ErrorCode, LockError } from "../../client/mod.ts";
 import type { LabDeployment, LabServer, Undo } from "../support/deployment/namespaces/lab_deployment.ts";
 import { eventually } from "../support/eventually.ts";
 import { Contenders } from "./contenders.ts";
+import { checkFailover, checkHolds } from "./history.ts";
 import type { Store } from "./stores.ts";
 import { Applications, type Holder, type Kind, KINDS, LEASE_LEFT_MS, LEASE_TTL_MS } from "./holders.ts";
 
@@ -69,6 +70,8 @@ export interface Trial {
   readonly pauseMs?: { readonly min?: number; readonly max?: number };
   /** How many times a server must become active. */
   readonly takeovers?: number;
+  /** Whether the fault is a failover of the database, which the history must then name. */
+  readonly isFailover?: boolean;
   /** Whether requests may fail, although they could wait and no lock is lost. */
   readonly mayRefuse?: boolean;
   /** How soon after the fault has ended grants must resume. */
@@ -121,6 +124,7 @@ export async function runTrial(trial: Trial, deployment: LabDeployment): Promise
   await applications.ageLeases();
 
   const startMs = performance.now();
+  const faultMs = Date.now() + RENEWAL_DELAY_MS;
   const fault = trial.inject({
     deployment,
     active,
@@ -145,6 +149,13 @@ export async function runTrial(trial: Trial, deployment: LabDeployment): Promise
   await sleep(SLACK_MS);
   const pauseMs = contenders.longestPauseMs(startMs);
   const lost = await judge(trial, applications.holders, contenders);
+  if (deployment.store === "postgres") {
+    const passedOn = [...contenders.takeovers.keys()];
+    const isKept = ({ kind }: Holder) => trial.keeps.includes(kind);
+    const seen = { kept: passedOn.filter(isKept), lost: passedOn.filter((holder) => !isKept(holder)) };
+    await checkHolds(contenders.rival, { ...seen, faultMs });
+    if (trial.isFailover) await checkFailover(contenders.rival, faultMs);
+  }
   deepEqual(await contenders.stop(), [], "the contenders' turns");
   const result = { pauseMs, resumeMs, lost, notes };
   checkRequests(trial, result, contenders.errors);

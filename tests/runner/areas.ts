@@ -127,7 +127,7 @@ export const AREAS: Readonly<Record<string, Area>> = {
     paths: ["server/history/"],
     suites: [
       ...cli("history"),
-      ...cluster("next_release postgres/compatibility postgres/history"),
+      ...cluster("next_release postgres/compatibility postgres/history postgres/failover_history"),
       "tests/e2e/web/",
     ],
   },

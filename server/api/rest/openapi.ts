@@ -562,6 +562,7 @@ const RESPONSE_TYPES: Schemas = {
   kind: { enum: ["lease", "job", "leader"] },
   historyOutcome: { enum: Object.keys(HISTORY_OUTCOMES) },
   periodState: { enum: ["running", "stopped", "crashed", "unknown"] },
+  periodCause: { enum: ["failover", "outage"] },
   connection: { enum: ["connected", "detached"] },
   labels: { type: "object", additionalProperties: TEXT },
   numbers: { type: "object", additionalProperties: { type: "number" } },

@@ -21,7 +21,7 @@ export interface Format {
  * must stay readable (`upgrade.ts`). A daemon marks the store with its own format before it writes any
  * record.
  */
-export const FORMAT: Format = { format: 5, version: SOFTWARE_VERSION };
+export const FORMAT: Format = { format: 6, version: SOFTWARE_VERSION };
 
 /** A journal that this daemon must not serve. A daemon with peers stays up, and logs `event`. */
 export abstract class JournalError extends Error {

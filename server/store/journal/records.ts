@@ -66,6 +66,7 @@ export const MAP_NAMES = [
   "jobs",
   "limits",
   "recovery",
+  "revoked",
   "secrets",
   "terms",
   "values",

@@ -61,6 +61,10 @@ export class KvTerm extends KvJournal implements Term {
     this.ended.then(wakeSleepers, wakeSleepers);
   }
 
+  get timeline(): number | undefined {
+    return this.#options.won.head.timeline;
+  }
+
   /** Resolves to true after `ms`, or to false as soon as the term has ended. */
   async sleep(ms: number): Promise<boolean> {
     if (this.hasEnded) return false;

@@ -88,6 +88,24 @@ function rawLine(record: object): Buffer {
 }
 
 for (const [what, record] of Object.entries(UNKNOWN_RECORDS)) {
+  Deno.test("[P-216] the locks that a repair ends count as losses, once", async () => {
+    using directory = new Directory();
+    await directory.fill();
+    await directory.repair({ cause: "rollback" });
+    for (let start = 0; start < 2; start++) {
+      await using daemon = await startDaemon({
+        directory: directory.path,
+        requires: "one server",
+        openHistory,
+      });
+      await using client = await connect(daemon.url);
+      deepEqual((await client.top()).names.map(({ losses }) => losses), [1, 1, 1]);
+      const [lost, reserved] = (await client.history({ name: "a" })).entries;
+      deepEqual([lost!.outcome, lost!.why], ["revoked", "after a rollback or move of the store"]);
+      ok(reserved!.kept && reserved!.granted! >= lost!.ended!, "the reservation follows the hold");
+    }
+  });
+
   Deno.test(`[I-23] a record with an unknown ${what} is refused by the daemon and by repair, and left intact`, async () => {
     using directory = new Directory();
     await directory.fill();
