@@ -21,7 +21,7 @@ import { isDisconnect, LockBusyError, LockError, LockLostError } from "../typesc
 import { formatAddress, PERMANENT_CODES } from "../typescript/failover.ts";
 import { withoutMargin } from "../typescript/expiry_timer.ts";
 import type { Lock, LockField, LockParams } from "../typescript/lock.ts";
-import { giveUp, releaseQuietly } from "../typescript/session_lock.ts";
+import { giveUp, markFailed, releaseQuietly } from "../typescript/session_lock.ts";
 import { PRIORITY_MAX } from "../protocol/limits.ts";
 import { textFault } from "../protocol/text.ts";
 import type { StatusStream } from "../typescript/watch.ts";
@@ -684,6 +684,7 @@ async function release(run: HeldRun, end: CommandEnd): Promise<boolean> {
   const released = (async () => {
     // An unrecorded run would be repeated, so otherwise keep trying for as long as the lock is held.
     if (recorder) await recorder.record(end);
+    else if (end.code !== 0 && !signals.interruption) markFailed(lock);
     isRecorded = true;
     startTimeout();
     await lock.release();

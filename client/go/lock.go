@@ -253,7 +253,25 @@ func (l *Lock) run(fn func(context.Context, *Lock) error) (err error) {
 		l.leave()
 		<-l.unused
 	}()
-	return fn(l.Context(), l)
+	hasReturned := false // It stays false in a panic.
+	defer func() {
+		if !hasReturned || err != nil && !errors.Is(err, context.Canceled) {
+			l.markFailed()
+		}
+	}()
+	err = fn(l.Context(), l)
+	hasReturned = true
+	return err
+}
+
+// markFailed tells the history that the work under the lock has failed. It ignores the response, which is an
+// error on an earlier server [P-217].
+func (l *Lock) markFailed() {
+	l.session.mu.Lock()
+	defer l.session.mu.Unlock()
+	if l.err == nil {
+		l.session.deliverLocked(request{Op: "markFailed", Lock: l.id}, func() {})
+	}
 }
 
 // acquire makes one attempt to get the lock. After an error, the lock is free or about to be.

@@ -302,6 +302,11 @@ export const OPERATIONS = {
     fields: { lock: "id" },
     response: { lock: "id", token: "token" },
   },
+  /** Makes the history show a lock's release as the end of work that has failed ([P-217]). */
+  markFailed: {
+    fields: { lock: "id" },
+    response: { lock: "id" },
+  },
   /** Stores a value for later holders. */
   set: {
     fields: {

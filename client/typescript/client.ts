@@ -48,7 +48,7 @@ import {
 import type { AcquireOptions, Lock, LockParams } from "./lock.ts";
 import { checkedOptions, checkUnits, rejectGenerators } from "./option_checks.ts";
 import { RESPONSE_MS } from "./response_waits.ts";
-import { markInUse, releaseAfterWork, releaseQuietly } from "./session_lock.ts";
+import { markFailed, markInUse, releaseAfterWork, releaseQuietly } from "./session_lock.ts";
 import {
   type Body,
   explainingWait,
@@ -699,7 +699,10 @@ export async function runHolding<T>(
   } catch (error) {
     // The LockLostError is more informative than the AbortError that it caused. Check by name, because
     // `instanceof` fails across realms in Jest.
-    const isAborted = Object(error).name === "AbortError" && lock.signal.aborted;
+    const isAbortError = Object(error).name === "AbortError";
+    const isAborted = isAbortError && lock.signal.aborted;
+    // Cancelled work has not failed, and a job records its own outcome.
+    if (!isAbortError && !finish) markFailed(lock);
     await releaseQuietly(lock);
     throw isAborted ? withCallerStack(lock.signal.reason) : error;
   }

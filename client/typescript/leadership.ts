@@ -23,7 +23,7 @@ import { ConnectionError, invalidRequest, LockError } from "./errors.ts";
 import { backoffMs, pause, PERMANENT_CODES as PERMANENT_CONNECT_CODES } from "./failover.ts";
 import type { AcquireOptions, Lock } from "./lock.ts";
 import { RESPONSE_MS } from "./response_waits.ts";
-import { markInUse, ON_RELEASE, releaseQuietly } from "./session_lock.ts";
+import { markFailed, markInUse, ON_RELEASE, releaseQuietly } from "./session_lock.ts";
 import type { ErrorCode } from "../protocol/codes.ts";
 import { type Duration, durationMs } from "../protocol/duration.ts";
 import { LIFE_MS_MAX } from "../protocol/limits.ts";
@@ -229,7 +229,10 @@ async function runTerm(lock: Lock, ending: AbortSignal, body: TermBody): Promise
     // Errors are expected once the term is aborted. But if `body` released the lock itself, report real
     // failures.
     const isAbort = signal.aborted && (error === signal.reason || Object(error).name === "AbortError");
-    if (!isAbort && !lock.signal.aborted && !ending.aborted) throw error;
+    if (!isAbort && !lock.signal.aborted && !ending.aborted) {
+      markFailed(lock);
+      throw error;
+    }
   } finally {
     ON_RELEASE.delete(lock);
     for (const each of unlisten) each();

@@ -72,6 +72,11 @@ export function reportForLock(lock: Lock, op: Operation, fields: object): Promis
   return (lock as SessionLock).report(op, fields);
 }
 
+/** Tells the history that the work under a lock has failed. Call it directly before the release [P-217]. */
+export function markFailed(lock: Lock): void {
+  if (lock instanceof SessionLock) lock.markFailed();
+}
+
 /** Like `lock.release()`, but leaves the release to the background after {@link RESPONSE_MS}. */
 export function releaseAfterWork(lock: Lock): Promise<void> {
   return lock instanceof SessionLock ? lock.releaseAfterWork() : lock.release();
@@ -368,6 +373,15 @@ export class SessionLock implements GrantedLock {
       return this.#detectLoss(response);
     });
     await this.#locks.briefWaits.wait(reported, () => requests.moveToBackground(lastId));
+  }
+
+  markFailed(): void {
+    if (!this.held) return;
+    const { requests } = this.#session;
+    const { id, response } = requests.send("markFailed", { lock: this.id }, () => {});
+    requests.moveToBackground(id);
+    // An earlier server does not know the operation, and the release reports any other problem.
+    response.catch(() => {});
   }
 
   /** Retries a request on `STORE_UNAVAILABLE` while the lock is held. Rejects with the last error. */

@@ -18,6 +18,7 @@ import type { Backups } from "../backup/backups.ts";
 import type { HistoryQueries } from "../history/queries.ts";
 import type { JobRequest, Jobs } from "../jobs/jobs.ts";
 import type { LockTable } from "../lock/table.ts";
+import { WORK_FAILED } from "../lock/observer.ts";
 import { assertNever } from "../runtime/assert.ts";
 import type { LogFields } from "../runtime/log.ts";
 import { faultOf, Refusal, refuse, SHUTTING_DOWN } from "../runtime/refusal.ts";
@@ -132,6 +133,8 @@ export class Dispatcher {
         if (fault) throw new Refusal(fault);
         return table.renew({ session, request, lock, ttlMs, atLeastMs }, now);
       }
+      case "markFailed":
+        return this.#respond(caller, request, this.#markFailed(caller, command.lock));
       case "verify":
         return store.verify({ session, request, lock: command.lock });
       case "set":
@@ -160,6 +163,15 @@ export class Dispatcher {
       default:
         return this.#respond(caller, request, this.#run(caller, command));
     }
+  }
+
+  #markFailed({ id }: Session, lock: number): { lock: number } {
+    const table = this.#table;
+    const held = table.lockOf({ session: id, lock });
+    if (!held) refuse("NOT_HELD", `Cannot mark lock ${lock} as failed: this session does not hold it.`);
+    // A job's run has its own outcome.
+    if (held.kind !== "job") table.annotate(held, { reportedAs: WORK_FAILED });
+    return { lock };
   }
 
   /** Executes an authorized request that needs no session. */

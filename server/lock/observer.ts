@@ -99,6 +99,7 @@ export const REVOKED: Ending = {
   outcome: "revoked",
   why: "its lock file was deleted, or locked by another program",
 };
+export const WORK_FAILED: Ending = { outcome: "failed", why: "the holder's work ended with an error" };
 export const CANCELLED: Ending = { outcome: "cancelled" };
 
 const ENDINGS: Partial<Record<Fault["code"], Ending>> = {

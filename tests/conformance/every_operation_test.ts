@@ -253,6 +253,7 @@ function nativeCases({ held: { session, lock, token }, lease }: Scene): Cases<ob
       convert: { request: { lock, mode: "NL" } },
       renew: { request: { lock, ttl: 1_000 } },
       verify: { request: { lock } },
+      markFailed: { request: { lock } },
       set: { request: { lock, value: "forged" } },
       startJob: { request: { lock, every: HOUR_MS } },
       finishJob: { request: { lock, outcome: "failed" } },

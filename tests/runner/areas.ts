@@ -23,7 +23,7 @@ const clients = (names: string) => inFolder("tests/clients/", names);
 
 /** The suites that run every client library. */
 const ALL_LIBRARIES = [
-  ...clients("counter early_release jobs secrets settings stores tracing"),
+  ...clients("counter early_release failed_work jobs secrets settings stores tracing"),
   ...load("client_"),
 ];
 const PACKAGES = clients("typescript/runtimes/");

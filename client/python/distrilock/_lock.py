@@ -131,7 +131,7 @@ class BaseLock:
             self._session.stop_work(self)
             self.check()
 
-    def _release(self, timeout: float = -1) -> Steps[bool]:
+    def _release(self, timeout: float = -1, has_failed: bool = False) -> Steps[bool]:
         with self._mutex:
             if self._has_caller_left():
                 return True
@@ -145,6 +145,8 @@ class BaseLock:
             # Never reset this flag: the release may take effect before the response, or despite an error.
             self._is_releasing = True
             try:
+                if has_failed:  # Nothing waits for the response, which is an error on an earlier server [P-217].
+                    self._session.send(Request("markFailed", {"lock": self._id}))
                 request = Request("release", {"lock": self._id}, self._released)
                 self._session.send(request)
                 if may_wait():
@@ -398,11 +400,14 @@ def _callers(sections: Collection[Any]) -> List[Any]:
     return [section for section in context_sections.get() if section in sections and section.is_callers()]
 
 
-def release_quietly(taken: Iterable[BaseLock]) -> Steps[None]:
+def release_quietly(taken: Iterable[BaseLock], failure: object = None) -> Steps[None]:
     """
     Releases locks while an exception propagates, without masking it or blocking for long. If the server is
     unreachable, the release is sent on reconnect.
+
+    `failure` is the exception of the work under the locks. The history shows that the work has failed, unless it
+    was only interrupted or cancelled.
     """
     for lock in taken:
         with contextlib.suppress(LockError):
-            yield from lock._release(lock._session.requests.cleanup_timeout())
+            yield from lock._release(lock._session.requests.cleanup_timeout(), isinstance(failure, Exception))

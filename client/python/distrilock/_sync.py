@@ -43,11 +43,11 @@ class Lock(BaseLock):
         enter_handle(self)
         return self
 
-    def __exit__(self, failure: object, *_: object) -> None:
+    def __exit__(self, _type: object, failure: object, *_: object) -> None:
         """Releases the lock. Raises LockLostError if it was lost, unless the block raised its own exception."""
         taken = exit_handle(self)
         if failure is not None:
-            run(release_quietly(taken))
+            run(release_quietly(taken, failure))
         elif not taken or not run(self._release_after_work()):
             self.check()
 
@@ -262,9 +262,9 @@ class Client(BaseClient[Lock]):
             is_released = bool(section.taken) and run(lock._release_after_work())
             if not is_released and not section.has_left:
                 lock.check()
-        except BaseException:
+        except BaseException as failure:
             section.exit()
-            run(release_quietly(section.taken))
+            run(release_quietly(section.taken, failure))
             raise
 
     def once(
@@ -451,6 +451,7 @@ class Client(BaseClient[Lock]):
     ) -> None:
         while True:
             section: Section[Lock] = Section()
+            failure: Optional[Exception] = None
             try:
                 lock = run(candidate._campaign(name, section.taken, **options))
                 if lock is None:
@@ -463,9 +464,12 @@ class Client(BaseClient[Lock]):
                     if not lock._is_lost() or lock._process.is_parent:
                         raise
                 end_term(lock)
+            except Exception as error:
+                failure = error
+                raise
             finally:
                 section.exit()
-                run(release_quietly(section.taken))
+                run(release_quietly(section.taken, failure))
             if not self._is_closed:
                 run(sleep(next_term - clock.now()))
 

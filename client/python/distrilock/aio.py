@@ -88,10 +88,10 @@ class Lock(BaseLock):
         enter_handle(self)
         return self
 
-    async def __aexit__(self, failure: object, *_: object) -> None:
+    async def __aexit__(self, _type: object, failure: object, *_: object) -> None:
         taken = exit_handle(self)
         if failure is not None:
-            await _run(release_quietly(taken))
+            await _run(release_quietly(taken, failure))
         elif not taken or not await _run(self._release_after_work()):
             self.check()
 
@@ -233,9 +233,9 @@ class Client(BaseClient[Lock]):
             is_released = bool(section.taken) and await _run(lock._release_after_work())
             if not is_released and not section.has_left:
                 lock.check()
-        except BaseException:
+        except BaseException as failure:
             section.exit()
-            await _run(release_quietly(section.taken))
+            await _run(release_quietly(section.taken, failure))
             raise
 
     async def acquire(self, names: Names, **options: Unpack[AcquireOptions]) -> Lock:
@@ -343,15 +343,19 @@ class Client(BaseClient[Lock]):
     ) -> None:
         while True:
             section: Section[Lock] = Section()
+            failure: Optional[Exception] = None
             try:
                 lock = await _run(candidate._campaign(name, section.taken, **options))
                 if lock is None:
                     return
                 next_term = clock.now() + TERM_SECONDS_MIN
                 await self._run_term(section, lock, work)
+            except Exception as error:
+                failure = error
+                raise
             finally:
                 section.exit()
-                await _run(release_quietly(section.taken))
+                await _run(release_quietly(section.taken, failure))
             if not self._is_closed:
                 await asyncio.sleep(next_term - clock.now())
 

@@ -134,6 +134,8 @@ Deno.test("Client rejects a generator body and does not mark the job as done", a
         equal(outcome, "failed");
         server.deliver({ id, ok: true, lock });
         await settle();
+      } else {
+        server.take("markFailed");
       }
       const release = server.take("release");
       server.deliver({ id: release.id, ok: true, lock: release.lock });
@@ -370,6 +372,7 @@ Deno.test("Client.request rejects with the body's error even if the release fail
     });
     server.grant(server.take("acquire"));
     await settle();
+    server.take("markFailed");
     server.refuse(server.take("release").id, code);
     await rejects(requesting, { message: "body" });
   }

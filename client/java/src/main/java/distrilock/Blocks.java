@@ -23,7 +23,14 @@ final class Blocks {
   static <T, E extends Exception> T runAndRelease(SessionLock lock, LockClient.Work<T, E> work)
       throws E, InterruptedException {
     try (lock) {
-      return run(lock, work);
+      try {
+        return run(lock, work);
+      } catch (Exception | Error e) {
+        if (!(e instanceof InterruptedException)) {
+          lock.markFailed();
+        }
+        throw e;
+      }
     }
   }
 

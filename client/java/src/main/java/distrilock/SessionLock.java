@@ -435,6 +435,20 @@ final class SessionLock implements HeldLock {
     Threads.await(done, Session.RESPONSE_TIMEOUT_MS);
   }
 
+  /**
+   * Tells the history that the work under the lock has failed. Ignores the response, which is an
+   * error on an earlier server [P-217].
+   */
+  void markFailed() {
+    Call call = Call.persistent("markFailed", Json.object("lock", id), (same, error) -> {});
+    monitor.run(
+        () -> {
+          if (currentState() == State.HELD) {
+            session.send(call);
+          }
+        });
+  }
+
   private Message roundTrip(Call call, long timeoutMs) {
     try {
       return session.roundTrip(call, timeoutMs);
