@@ -26,6 +26,7 @@ export type {
   ListOptions,
   NamedParty,
   OnceOptions,
+  RankingOptions,
   Requester,
   RequestOptions,
   Snapshot,
@@ -105,7 +106,7 @@ export type {
   ValueBlock,
   WaitCycle,
 } from "./protocol/messages.ts";
-export type { HistoryOutcome } from "./protocol/history.ts";
+export type { HistoryOutcome, RankingOrder } from "./protocol/history.ts";
 export type { Mode, ModeName } from "./protocol/modes.ts";
 export {
   WebLock,

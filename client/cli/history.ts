@@ -6,7 +6,7 @@
 import type { Client } from "../typescript/client.ts";
 import { LockError } from "../typescript/errors.ts";
 import { durationText, MS_BY_UNIT } from "../protocol/duration.ts";
-import { HISTORY_OUTCOMES, isLimitChange } from "../protocol/history.ts";
+import { HISTORY_OUTCOMES, isLimitChange, RANKING_ORDERS, type RankingOrder } from "../protocol/history.ts";
 import { LIST_NAMES_MAX } from "../protocol/limits.ts";
 import type {
   HistoryBlocker,
@@ -53,7 +53,13 @@ type Row = { readonly time: number } & { readonly [H in typeof HEADINGS[number]]
 /** Shows past and present holds and waits. */
 export async function history(args: ParsedArgs): Promise<void> {
   const [name] = args.operands;
-  const filters = { token: args.integer("token"), client: args.text("client"), notable: args.has("notable") };
+  const filters = {
+    token: args.integer("token"),
+    client: args.text("client"),
+    notable: args.has("notable"),
+    minWait: args.duration("min-wait"),
+    minHold: args.duration("min-hold"),
+  };
   const limit = args.integer("limit", LIST_NAMES_MAX) ?? HISTORY_LIMIT;
   if (args.has("overview")) return await overview(args);
   await withClient(args, async (client) => {
@@ -81,7 +87,7 @@ export async function history(args: ParsedArgs): Promise<void> {
 async function overview(args: ParsedArgs): Promise<void> {
   const unused = args.has("notable")
     ? "notable"
-    : ["token", "client", "at"].find((option) => args.text(option) !== undefined);
+    : ["token", "client", "at", "min-wait", "min-hold"].find((option) => args.text(option) !== undefined);
   if (unused) throw new UsageError(`Cannot combine --overview with --${unused}.`);
   const [[name], limit] = [args.operands, args.integer("limit", LIST_NAMES_MAX) ?? HISTORY_LIMIT];
   await withClient(args, async (client) => {
@@ -110,23 +116,60 @@ async function overview(args: ParsedArgs): Promise<void> {
   });
 }
 
-/** Ranks names by the time spent waiting for them. */
+/** Ranks names, by default by the time spent waiting for them. */
 export async function top(args: ParsedArgs): Promise<void> {
   const [name] = args.operands;
   const limit = args.integer("limit", LIST_NAMES_MAX) ?? TOP_LIMIT;
+  const sort = readOrder(args);
   await withClient(args, async (client) => {
     const nowMs = serverTime(client);
     const { until, since = (until ?? nowMs) - TOP_RANGE_MS } = readRange(args, nowMs);
-    const page = await client.top({ name, since, until, limit });
+    const page = await client.top({ name, since, until, limit, sort });
     const result = args.text("output") === "jsonl" ? page.names : page;
     await printResult(args, result, (options) => topTable(page.names, options));
     if (page.names.length === 0) {
       const locks = name === undefined ? "locks" : "matching locks";
       printMessage(`No ${locks} were requested since ${timeText(since, nowMs)}.${patternHint(name)}`);
     }
-    if (page.more) printMessage(`Showing the first ${page.names.length} names. For more, use --limit.`);
+    if (page.more) {
+      const order = optionValueOf(sort ?? "waited");
+      printMessage(
+        `Showing the first ${page.names.length} names by ${order}. For others, use --sort or --limit.`,
+      );
+    }
+    if (page.names[0]) printLongestHint(page.names[0], sort, { since, until });
     printGaps(page, nowMs);
   });
+}
+
+/** Returns `longest-wait` for `longestWait`. */
+function optionValueOf(order: RankingOrder): string {
+  return order.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`);
+}
+
+function readOrder(args: ParsedArgs): RankingOrder | undefined {
+  const text = args.text("sort");
+  const order = RANKING_ORDERS.find((each) => optionValueOf(each) === text);
+  if (order || text === undefined) return order;
+  throw new UsageError(
+    `Invalid --sort ${text}: expected one of ${RANKING_ORDERS.map(optionValueOf).join(", ")}.`,
+  );
+}
+
+/** Prints the command that finds the longest wait or hold of a ranking's first row. */
+function printLongestHint(
+  row: NameRanking,
+  order: RankingOrder | undefined,
+  { since, until }: { readonly since: number; readonly until: number | undefined },
+): void {
+  if ((order !== "longestWait" && order !== "longestHold") || row[order] === 0) return;
+  const words = [
+    `distrilock history '${row.name.replaceAll("'", `'\\''`)}'`,
+    `--min-${order === "longestWait" ? "wait" : "hold"} ${row[order]}ms`,
+    `--since ${new Date(since).toISOString()}`,
+    ...until === undefined ? [] : [`--until ${new Date(until).toISOString()}`],
+  ];
+  printMessage(`To see the longest, run: ${words.join(" ")}`);
 }
 
 /** Returns a sentence for users who may have expected an exact name to select a prefix. */

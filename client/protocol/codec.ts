@@ -9,6 +9,7 @@
  * @module
  */
 import { type ErrorCode, isErrorCode } from "./codes.ts";
+import { RANKING_ORDERS } from "./history.ts";
 import {
   ACCESS_KEY_BYTES_MAX,
   ENCLOSING_MAX,
@@ -382,6 +383,11 @@ const VALIDATORS = {
   minimumHold: integer(0, LIFE_MS_MAX, " (milliseconds)"),
   period: integer(LIFE_MS_MIN, LIFE_MS_MAX, " (milliseconds)"),
   priority: integer(-PRIORITY_MAX, PRIORITY_MAX),
+  rankingOrder(value, field) {
+    const order = RANKING_ORDERS.find((each) => each === value);
+    if (order) return order;
+    throw new FieldFault(field, `expected one of ${RANKING_ORDERS.join(", ")}, got ${formatValue(value)}`);
+  },
   declaredKind(value, field) {
     if (value === "job" || value === "leader") return value;
     throw new FieldFault(field, `expected job or leader, got ${formatValue(value)}`);
@@ -418,6 +424,7 @@ const VALIDATORS = {
   },
   // W3C Trace Context requires an invalid value to be ignored, so it must not fail the request.
   traceparent: (value) => typeof value === "string" ? value : "",
+  elapsed: integer(0, Number.MAX_SAFE_INTEGER, " (milliseconds)"),
   time: integer(0, Number.MAX_SAFE_INTEGER, " (Unix milliseconds)"),
   count: integer(0, Number.MAX_SAFE_INTEGER),
   attempts: integer(1, JOB_ATTEMPTS_MAX),

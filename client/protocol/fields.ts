@@ -5,7 +5,7 @@
  * @module
  */
 import type { ErrorCode } from "./codes.ts";
-import type { HistoryOutcome } from "./history.ts";
+import type { HistoryOutcome, RankingOrder } from "./history.ts";
 import type { Mode } from "./modes.ts";
 import type { GUARANTEES, RECOVERY_CAUSES } from "./stores.ts";
 
@@ -38,6 +38,8 @@ export interface Values extends Records, Record<NumberType, number>, Record<Stri
   skipReason: JobSkipReason;
   historyOutcome: HistoryOutcome;
   kind: LockKind;
+  elapsed: number;
+  rankingOrder: RankingOrder;
   declaredKind: Exclude<LockKind, "lease">;
   periodState: ServerPeriod["state"];
   periodCause: NonNullable<ServerPeriod["cause"]>;

@@ -43,6 +43,19 @@ export function isLimitChange({ outcome }: { readonly outcome: HistoryOutcome })
   return outcome === "limit-set" || outcome === "limit-cleared";
 }
 
+/** The columns by which `top` can sort, each in descending order. */
+export const RANKING_ORDERS = [
+  "waited",
+  "longestWait",
+  "grants",
+  "notGranted",
+  "losses",
+  "longestHold",
+] as const;
+
+/** The column by which `top` sorts, in descending order. */
+export type RankingOrder = typeof RANKING_ORDERS[number];
+
 /** The outcomes with which a holder loses its lock. */
 export const LOSS_OUTCOMES: readonly HistoryOutcome[] = [
   "expired",

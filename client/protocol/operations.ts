@@ -515,6 +515,9 @@ export const OPERATIONS = {
       granted: "flag?",
       /** Only losses, then failed jobs and waits, then requests that took a second or longer. */
       notable: "flag?",
+      /** Only requests that waited, or held their lock, for at least this many ms ([P-218]). */
+      minWait: "elapsed?",
+      minHold: "elapsed?",
     },
     defaults: { name: "*", limit: LIST_NAMES_DEFAULT },
     permission: "read",
@@ -522,7 +525,7 @@ export const OPERATIONS = {
   },
   /** Ranks names by the time spent waiting for them. They are grouped if `name` is `*`. */
   top: {
-    fields: HISTORY_FIELDS,
+    fields: { ...HISTORY_FIELDS, sort: "rankingOrder?" },
     defaults: { name: "*", limit: LIST_NAMES_DEFAULT },
     permission: "read",
     response: { names: "nameRanking[]", more: "flag", ...HISTORY_COVERAGE },

@@ -60,6 +60,7 @@ import {
 } from "./nesting.ts";
 import { checkRequest } from "../protocol/codec.ts";
 import { type Duration, durationMs, type InMs, inMs } from "../protocol/duration.ts";
+import type { RankingOrder } from "../protocol/history.ts";
 import { BACKUP_CHUNK_BYTES, BREAK_LOCKS_MAX, LIST_NAMES_MAX } from "../protocol/limits.ts";
 import type {
   BackupSummary,
@@ -184,6 +185,16 @@ export interface HistoryOptions extends TopOptions {
   readonly granted?: boolean | undefined;
   /** Only losses, failed waits, and requests that took a second or longer. */
   readonly notable?: boolean | undefined;
+  /** Only requests that waited for at least this many milliseconds. */
+  readonly minWait?: number | undefined;
+  /** Only holds of at least this many milliseconds. */
+  readonly minHold?: number | undefined;
+}
+
+/** Options for {@link Client.top}. */
+export interface RankingOptions extends TopOptions {
+  /** The column to sort by, in descending order. Default: `waited`. */
+  readonly sort?: RankingOrder | undefined;
 }
 
 /** Options for {@link Client.list}. */
@@ -984,7 +995,7 @@ export class Client extends Requester implements AsyncDisposable {
    *
    * @throws the same errors as {@link history}.
    */
-  async top(options: TopOptions = {}): Promise<TopPage> {
+  async top(options: RankingOptions = {}): Promise<TopPage> {
     const { names, more, periods, gaps } = await this.#failover.request("top", { ...options });
     return { names, more, periods, gaps };
   }

@@ -5,7 +5,7 @@
  * @module
  */
 import { DatabaseSync, type SQLInputValue, type StatementSync } from "node:sqlite";
-import { isLimitChange, LOSS_OUTCOMES } from "../../client/protocol/history.ts";
+import { isLimitChange, LOSS_OUTCOMES, RANKING_ORDERS } from "../../client/protocol/history.ts";
 import { LIST_NAMES_MAX } from "../../client/protocol/limits.ts";
 import type { HistoryBucket, HistoryGap, NameRanking, ServerPeriod } from "../../client/protocol/messages.ts";
 import { escapeName, NamePattern } from "../../client/protocol/pattern.js";
@@ -315,15 +315,15 @@ export class HistoryDatabase {
   #rank(query: Query): Ranking {
     const { where, parameters } = filterOf(query);
     const { now, name } = query;
-    const groups = name === "*"
-      ? "name_group, kind"
-      : `name_group, kind, entries.name ORDER BY waited DESC, losses DESC, notGranted DESC, grants DESC
-        LIMIT ${RANKED_NAMES_MAX}`;
+    // A query can come from another daemon, so its text must not reach the SQL.
+    const order = RANKING_ORDERS.find((each) => each === query.sort) ?? "waited";
+    const groups = name === "*" ? "name_group, kind" : `name_group, kind, entries.name
+        ORDER BY ${order} DESC, waited DESC, losses DESC, notGranted DESC, grants DESC LIMIT ${RANKED_NAMES_MAX}`;
     const rows = this.#prepare(
       `SELECT iif(min(name) = max(name), escape_name(name), name_group) AS name, kind, ${RANKING_COLUMNS}
       FROM entries INDEXED BY by_group WHERE ${IS_IN_RANGE} AND ${where} GROUP BY ${groups}`,
     ).iterate({ ...parameters, now }) as Iterable<NameRanking>;
-    const ranking = new Ranking(name);
+    const ranking = new Ranking(name, order);
     for (const row of rows) ranking.add({ ...row, kind: row.kind ?? undefined });
     return ranking;
   }
@@ -390,7 +390,7 @@ function countOf(entry: RecordedEntry): number {
 
 /** Translates a query's filters, other than its time range, into SQL. */
 function filterOf(query: Query): { where: string; parameters: Parameters } {
-  const { name, since, until, token, client, granted, notable, rules } = query;
+  const { name, since, until, token, client, granted, notable, minWait, minHold, now, rules } = query;
   const conditions = ["true"];
   const parameters: Parameters = { since, until };
   const add = (condition: string, values: Parameters = {}) => {
@@ -404,6 +404,8 @@ function filterOf(query: Query): { where: string; parameters: Parameters } {
   if (token !== undefined) add("token = :token", { token });
   if (granted) add("token IS NOT NULL");
   if (notable) add(`importance >= ${IMPORTANCE.notable}`);
+  if (minWait) add("min(coalesce(granted, ended), :now) - requested >= :minWait", { minWait, now });
+  if (minHold) add("min(ended, :now) - granted >= :minHold", { minHold, now });
   if (client !== undefined) {
     const has = (field: string) =>
       `instr(concat(details ->> '$.${field}.name', '@', details ->> '$.${field}.host'), :client)`;

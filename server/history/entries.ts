@@ -3,6 +3,7 @@
  *
  * @module
  */
+import type { RankingOrder } from "../../client/protocol/history.ts";
 import type {
   HistoryBucket,
   HistoryEntry,
@@ -83,6 +84,9 @@ export interface Query {
   readonly client?: string | undefined;
   readonly granted?: boolean | undefined;
   readonly notable?: boolean | undefined;
+  readonly minWait?: number | undefined;
+  readonly minHold?: number | undefined;
+  readonly sort?: RankingOrder | undefined;
   /** The caller's permissions, or null if it may read every name. */
   readonly rules: readonly Rule[] | null;
 }

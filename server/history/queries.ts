@@ -209,9 +209,9 @@ function queryOf(
 
 function rank(
   results: readonly QueryResult[],
-  { name, limit }: Checked<"top">,
+  { name, limit, sort }: Checked<"top">,
 ): Pick<TopPage, "names" | "more"> {
-  const ranking = new Ranking(name);
+  const ranking = new Ranking(name, sort);
   for (const row of results.flatMap(({ names = [] }) => names)) ranking.add(row);
   const all = ranking.rows();
   const names = firstPage(all, limit);

@@ -1,10 +1,11 @@
 /**
- * Groups lock names and ranks them by the time spent waiting. Two rules find the groups without
+ * Groups lock names and ranks them, by default by the time waited. Two rules find the groups without
  * configuration: parts of a name that look like ids become `*`, and so does everything below a prefix that
  * has very many different names.
  *
  * @module
  */
+import type { RankingOrder } from "../../client/protocol/history.ts";
 import type { NameRanking } from "../../client/protocol/messages.ts";
 import { escapeName } from "../../client/protocol/pattern.js";
 
@@ -38,13 +39,15 @@ export class Ranking {
   /** Whether there were too many names to keep them all. */
   isTrimmed = false;
   readonly #isGrouped: boolean;
+  readonly #order: RankingOrder;
   /** By group. A group's row has the name of its only member until there is a second one. */
   readonly #rows = new Map<string, NameRanking>();
   /** The prefixes that are shown as one group. */
   readonly #collapsed = new Set<string>();
 
   /** Names are grouped only if the query's `pattern` selects all of them. */
-  constructor(pattern: string) {
+  constructor(pattern: string, order: RankingOrder = "waited") {
+    this.#order = order;
     this.#isGrouped = pattern === "*";
   }
 
@@ -56,11 +59,12 @@ export class Ranking {
     this.#replaceAll(rows.slice(0, ROWS_MAX / 2));
   }
 
-  /** Returns the rows, the most contended first. */
+  /** Returns the rows, in descending order. */
   rows(): NameRanking[] {
     if (this.#isGrouped) this.#collapse();
     return [...this.#rows.values()].sort((a, b) =>
-      b.waited - a.waited || b.losses - a.losses || b.notGranted - a.notGranted || b.grants - a.grants
+      b[this.#order] - a[this.#order] || b.waited - a.waited || b.losses - a.losses ||
+      b.notGranted - a.notGranted || b.grants - a.grants
     );
   }
 

@@ -49,6 +49,7 @@ const MARGIN_FRACTION = 0.03;
 const MOMENT_MS_MAX = 60_000;
 /** How many holders of such a moment are named above the timeline. */
 const HOLDERS_MAX = 3;
+const NO_MINIMUM = { minWait: "", minHold: "" };
 /** The elements that hold the results of a query. */
 const RESULT_IDS = [
   "timeline-lanes",
@@ -68,6 +69,9 @@ const RESULT_IDS = [
  * @property {string} token
  * @property {string} client
  * @property {boolean} notable
+ * @property {string} sort The column by which the ranking is sorted.
+ * @property {string} minWait In milliseconds, like `minHold`. The ranking's links set them.
+ * @property {string} minHold
  */
 
 export class HistoryView {
@@ -80,6 +84,7 @@ export class HistoryView {
   #from = byId("history-from", HTMLInputElement);
   #to = byId("history-to", HTMLInputElement);
   #notable = byId("history-notable", HTMLInputElement);
+  #sort = byId("top-sort", HTMLSelectElement);
   #results = byId("history-results", HTMLElement);
   #more = byId("entry-more", HTMLElement);
   /** The range of the timeline. @type {TimeRange} */
@@ -102,6 +107,7 @@ export class HistoryView {
     });
     for (const input of [this.#last, this.#notable]) input.addEventListener("change", () => this.#submit());
     for (const input of [this.#from, this.#to]) input.addEventListener("input", () => this.#last.value = "");
+    this.#sort.addEventListener("change", () => this.#navigate({ sort: this.#sort.value }));
     byId("history-zoom-out", HTMLElement).addEventListener("click", () => this.#zoomOut());
     this.#results.addEventListener(
       "click",
@@ -164,14 +170,14 @@ export class HistoryView {
   async #loadResults(selection) {
     const load = ++this.#loads;
     this.#needsRetry = false;
-    const { range, isRelative, name, token, client, notable } = selection;
+    const { range, isRelative, name, token, client, notable, sort, minWait, minHold } = selection;
     const query = { name, since: range.from, until: isRelative ? "" : range.to };
-    const entryQuery = { ...query, token, client, limit: ENTRIES_MAX };
+    const entryQuery = { ...query, token, client, minWait, minHold, limit: ENTRIES_MAX };
     this.#results.setAttribute("aria-busy", "true");
     try {
       const [page, top] = await Promise.all([
         this.#api.history({ ...entryQuery, notable: String(notable) }),
-        this.#api.top({ ...query, limit: TOP_NAMES_MAX }),
+        this.#api.top({ ...query, sort, limit: TOP_NAMES_MAX }),
       ]);
       const hasOverview = !isFiltered(selection) && needsOverview(page, range);
       const [fitted, notablePage] = await Promise.all([
@@ -189,9 +195,12 @@ export class HistoryView {
       this.#showTables({ ...page, entries: listed }, top, selection, orderText(leading));
       // On a phone, the tables would be many times as long as the overview.
       const isCompact = overview !== undefined && matchMedia(PHONE).matches;
-      byId("top-card", HTMLDetailsElement).open = !isCompact;
+      byId("top-card", HTMLDetailsElement).open = !isCompact || sort !== "";
       byId("entry-card", HTMLDetailsElement).open = !isCompact || notable;
-      showNotes(notesOn(page, overview, selection), [...page.gaps, ...top.gaps]);
+      showNotes(
+        [...minimumNotes(selection), ...notesOn(page, overview, selection)],
+        [...page.gaps, ...top.gaps],
+      );
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
       if (load !== this.#loads) return;
@@ -228,12 +237,23 @@ export class HistoryView {
     const isRelative = Number.isNaN(from + to);
     const last = Object.keys(RANGES_MS).find((key) => key === route.get("last")) ?? DEFAULT_RANGE;
     const range = isRelative ? { from: this.#now() - (RANGES_MS[last] ?? 0), to: this.#now() } : { from, to };
-    const [name, token, notable] = [route.get("name") ?? "", route.get("token") ?? "", route.has("notable")];
-    return { range, isRelative, last, name, token, client: route.get("client") ?? "", notable };
+    const text = (/** @type {string} */ key) => route.get(key) ?? "";
+    const filters = { name: text("name"), token: text("token"), client: text("client") };
+    const minimums = { minWait: text("minWait"), minHold: text("minHold") };
+    return {
+      range,
+      isRelative,
+      last,
+      ...filters,
+      ...minimums,
+      notable: route.has("notable"),
+      sort: text("sort"),
+    };
   }
 
   /** @param {Selection} selection */
-  #fillForm({ range, isRelative, last, name, token, client, notable }) {
+  #fillForm({ range, isRelative, last, name, token, client, notable, sort }) {
+    this.#sort.value = sort || "waited";
     this.#name.value = name;
     this.#token.value = token;
     this.#client.value = client;
@@ -249,6 +269,7 @@ export class HistoryView {
       token: this.#token.value.trim(),
       client: this.#client.value.trim(),
       notable: this.#notable.checked ? 1 : "",
+      ...NO_MINIMUM,
     };
     if (this.#last.value !== "") {
       return this.#navigate({ ...filters, last: this.#last.value, from: "", to: "" });
@@ -304,6 +325,9 @@ export class HistoryView {
     byId("top-card", HTMLElement).hidden = isFiltered(selection);
     byId("top-rows", HTMLElement).replaceChildren();
     appendRows("top-rows", top.names.map(topRow));
+    const column = this.#sort.selectedOptions[0]?.text.toLowerCase();
+    const omitted = `Only the first ${top.names.length} names by ${column} are shown.`;
+    setText(byId("top-more", HTMLElement), top.more ? omitted : "");
     const holders = new Set(holdersOfMoment(entries, selection));
     this.#unlisted = entries.toReversed().sort((a, b) => Number(holders.has(b)) - Number(holders.has(a)));
     this.#untilMs = selection.isRelative ? Infinity : selection.range.to;
@@ -330,12 +354,28 @@ export class HistoryView {
 }
 
 /**
- * The ranking and the overview cover all clients and tokens, so they would contradict such a filter.
+ * The ranking and the overview cover all entries of a name, so they would contradict these filters.
  *
  * @param {Selection} selection
  */
-function isFiltered({ token, client }) {
-  return token + client !== "";
+function isFiltered({ token, client, minWait, minHold }) {
+  return token + client + minWait + minHold !== "";
+}
+
+/**
+ * Describes the filters that the form does not show.
+ *
+ * @param {Selection} selection
+ */
+function minimumNotes({ minWait, minHold }) {
+  return Object.entries({ waits: minWait, holds: minHold }).filter(([, ms]) => ms !== "").map(([noun, ms]) =>
+    element(
+      "span",
+      {},
+      `Only ${noun} of at least ${elapsed(Number(ms))} are shown. `,
+      element("a", { href: fragmentOf(NO_MINIMUM) }, "Show all"),
+    )
+  );
 }
 
 /**
@@ -462,7 +502,7 @@ function appendRows(id, rows) {
 }
 
 /**
- * @param {readonly string[]} notes
+ * @param {readonly (string | HTMLElement)[]} notes
  * @param {HistoryPage["gaps"]} gaps
  */
 function showNotes(notes, gaps = []) {
@@ -507,24 +547,31 @@ function nameCell(text, pattern, kind) {
   return element(
     "th",
     { scope: "row" },
-    element("a", { class: "mono", href: fragmentOf({ name: pattern, token: "" }) }, text),
+    element("a", { class: "mono", href: fragmentOf({ name: pattern, token: "", ...NO_MINIMUM }) }, text),
     kind ? element("bdi", { class: "hint" }, kind) : null,
   );
 }
 
 /** @param {NameRanking} row */
 function topRow({ name, kind, waited, longestWait, grants, notGranted, losses, longestHold }) {
-  const cell = (/** @type {string} */ text, isBad = false) => element("td", { class: isBad && "bad" }, text);
+  /**
+   * @param {string} text
+   * @param {RouteChange | false} filter Selects the entries behind the figure.
+   */
+  const cell = (text, filter = false, isBad = false) => {
+    const href = filter && fragmentOf({ name, notable: "", ...filter });
+    return element("td", {}, href ? element("a", { href, class: isBad && "bad" }, text) : text);
+  };
   return element(
     "tr",
     {},
     nameCell(name, name, kind),
     cell(elapsed(waited)),
-    cell(elapsed(longestWait)),
+    cell(elapsed(longestWait), longestWait > 0 && { minWait: longestWait }),
     cell(formatCount(grants)),
     cell(formatCount(notGranted)),
-    cell(formatCount(losses), losses > 0),
-    cell(elapsed(longestHold)),
+    cell(formatCount(losses), losses > 0 && { notable: 1 }, true),
+    cell(elapsed(longestHold), longestHold > 0 && { minHold: longestHold }),
   );
 }
 

@@ -10,7 +10,7 @@
  */
 import { DURATION_SYNTAX } from "../../../client/protocol/duration.ts";
 import { ERROR_CODES, type ErrorCode } from "../../../client/protocol/codes.ts";
-import { HISTORY_OUTCOMES } from "../../../client/protocol/history.ts";
+import { HISTORY_OUTCOMES, RANKING_ORDERS } from "../../../client/protocol/history.ts";
 import { GUARANTEES, RECOVERY_CAUSES } from "../../../client/protocol/stores.ts";
 import {
   JOB_ATTEMPTS_MAX,
@@ -257,14 +257,25 @@ export const REST_OPERATIONS: readonly RestOperation[] = [
   operation("getHistory", "GET /v1/history", {
     summary: "List past and present holds and waits",
     description: "Returns the latest matching entries, oldest first. `gaps` lists what may be missing.",
-    parameters: ["pattern", "since", "until", "limit", "token", "client", "granted", "notable"],
+    parameters: [
+      "pattern",
+      "since",
+      "until",
+      "limit",
+      "token",
+      "client",
+      "granted",
+      "notable",
+      "minWait",
+      "minHold",
+    ],
     response: "History",
     refusals: ["UNSUPPORTED", ...STORE],
   }),
   operation("getTop", "GET /v1/top", {
     summary: "Rank names by the time spent waiting",
     description: "Without `name`, groups names such as `order/123` as `order/*`.",
-    parameters: ["pattern", "since", "until", "limit"],
+    parameters: ["pattern", "since", "until", "limit", "sort"],
     response: "Ranking",
     refusals: ["UNSUPPORTED", ...STORE],
   }),
@@ -508,6 +519,8 @@ const REQUEST_TYPES: Schemas = {
   minimumHold: { ...DURATION, ...MS_OR_STRING, minimum: 0 },
   period: { ...DURATION, ...MS_OR_STRING },
   priority: { type: "integer", minimum: -PRIORITY_MAX, maximum: PRIORITY_MAX },
+  elapsed: { type: "integer", minimum: 0 },
+  rankingOrder: { enum: RANKING_ORDERS },
   declaredKind: { enum: ["job", "leader"] },
   owner: { type: "string", minLength: 1, maxLength: WORD_BYTES_MAX },
   text: { type: "string", maxLength: TEXT_BYTES_MAX },
@@ -583,6 +596,15 @@ const PARAMETERS = {
   token: parameter("query", "token", "Only the holds with this fencing token", REQUEST_TYPES.id),
   client: parameter("query", "client", "Only clients whose `name@host` contains this text"),
   granted: parameter("query", "granted", "Only requests that were granted", BOOLEAN),
+  minWait: parameter("query", "minWait", "Only requests that waited this many ms or more", {
+    type: "integer",
+    minimum: 0,
+  }),
+  minHold: parameter("query", "minHold", "Only holds of this many ms or more", {
+    type: "integer",
+    minimum: 0,
+  }),
+  sort: parameter("query", "sort", "The column to sort by. Default: `waited`.", { enum: RANKING_ORDERS }),
   notable: parameter(
     "query",
     "notable",

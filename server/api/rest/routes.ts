@@ -233,7 +233,7 @@ function callRoutes({ dispatcher, sessions, statistics }: HttpContext): Routes {
   };
   const fromBody = (op: Call["op"], status?: number): Handler => async (request) =>
     json(await call(request.caller, op, request.bodyFields()), status);
-  const typedInHistory = ["since", "until", "limit", "token", "granted", "notable"];
+  const typedInHistory = ["since", "until", "limit", "token", "granted", "notable", "minWait", "minHold"];
   return {
     "GET /v1/history": fromQuery("history", ...typedInHistory),
     "GET /v1/overview": fromQuery("overview", ...typedInHistory),
