@@ -63,15 +63,25 @@ export async function history(args: ParsedArgs): Promise<void> {
   const limit = args.integer("limit", LIST_NAMES_MAX) ?? HISTORY_LIMIT;
   if (args.has("overview")) return await overview(args);
   await withClient(args, async (client) => {
-    const page = await client.history({ name, ...filters, ...readRange(args, serverTime(client)), limit });
+    const range = readRange(args, serverTime(client));
+    const page = await client.history({ name, ...filters, ...range, limit });
+    const { exactName } = new NamePattern(name ?? "*");
     const result = args.text("output") === "jsonl" ? page.entries : page;
     await printResult(
       args,
       result,
-      (options) => historyTable(page, new NamePattern(name ?? "*").exactName, options),
+      (options) => historyTable(page, exactName, options),
       serverTime(client),
     );
-    if (page.entries.length === 0) printMessage(`No holds or waits match.${patternHint(name)}`);
+    if (page.entries.length === 0) {
+      // Only a complete and unfiltered result shows that a lock was free.
+      const isComplete = page.gaps.length === 0 && !Object.values(filters).some(Boolean);
+      const wasFree = isComplete && exactName !== undefined && range.until !== undefined;
+      const text = wasFree
+        ? `"${exactName}" was free at that time: no client held it.`
+        : "No holds or waits match.";
+      printMessage(text + patternHint(name));
+    }
     const failedJob = page.entries.findLast(({ kind, outcome }) => kind === "job" && outcome === "failed");
     if (failedJob) printMessage(`For the cause of a failed job, run "distrilock jobs ${failedJob.name}".`);
     if (filters.token !== undefined) printTokenHint(page.entries);

@@ -1,7 +1,7 @@
 /**
  * The History view: a timeline or an overview, the most contended locks, and the entries as a table. The URL
  * holds the whole query. The view loads when the query changes and does not poll, so nothing moves while you
- * read.
+ * read. It shows its age instead.
  *
  * @module
  */
@@ -15,6 +15,7 @@ import { bindCopyButton, byId, element, setText } from "./element.js";
 import {
   dateAndTime,
   elapsed,
+  holdText,
   isFailure,
   isLimitChange,
   isLoss,
@@ -23,10 +24,10 @@ import {
   timeSeenFrom,
   waitText,
 } from "./history_text.js";
-import { escapeName } from "./pattern.js";
+import { escapeName, NamePattern } from "./pattern.js";
 import { currentRoute, fragmentOf } from "./route.js";
 import { Timeline } from "./timeline.js";
-import { formatCount, kindText, locationOf, nameAndHostOf, nameOf, plural, sentence } from "./format.js";
+import { duration, formatCount, kindText, locationOf, nameOf, plural, sentence } from "./format.js";
 
 /** @type {Readonly<Record<string, number>>} */
 const RANGES_MS = { "5m": 300_000, "1h": 3_600_000, "6h": 21_600_000, "24h": 86_400_000, "7d": 604_800_000 };
@@ -36,6 +37,7 @@ const DEFAULT_RANGE = "24h";
 const ENTRIES_MAX = 500;
 /** The shortest interval of an overview, which therefore cannot divide such a range. */
 const STEP_MS_MIN = 1_000;
+const AGE_INTERVAL_MS = 1_000;
 const COLUMN_PX_MIN = 7;
 /** Enough to narrow a week to seconds. */
 const FITTING_ROUNDS_MAX = 4;
@@ -86,6 +88,7 @@ export class HistoryView {
   #notable = byId("history-notable", HTMLInputElement);
   #sort = byId("top-sort", HTMLSelectElement);
   #results = byId("history-results", HTMLElement);
+  #loaded = byId("history-loaded", HTMLElement);
   #more = byId("entry-more", HTMLElement);
   /** The range of the timeline. @type {TimeRange} */
   #range = { from: 0, to: 0 };
@@ -93,6 +96,8 @@ export class HistoryView {
   #unlisted = [];
   /** The end of the selected range. */
   #untilMs = Infinity;
+  /** When the results were requested, by the server's clock. */
+  #loadedMs = 0;
   /** Counts the loads, so that a slow response cannot replace a later one. */
   #loads = 0;
   /** Whether the last load failed because the server was unavailable. */
@@ -113,6 +118,9 @@ export class HistoryView {
       "click",
       ({ target }) => target instanceof HTMLAnchorElement && scrollTo(0, 0),
     );
+    byId("history-refresh", HTMLElement).addEventListener("click", () => this.load());
+    // The age has its own timer, because it matters most while the server cannot be polled.
+    setInterval(() => this.#showAge(), AGE_INTERVAL_MS);
     this.#more.addEventListener("click", () => this.#listMore());
     // Copy absolute times, so that the link shows the same period whenever it is opened.
     bindCopyButton(
@@ -124,7 +132,7 @@ export class HistoryView {
   /** Discards the results, after the access key has changed. */
   reset() {
     this.#loads++;
-    this.#results.hidden = true;
+    this.#results.hidden = this.#loaded.hidden = true;
     this.#unlisted = [];
     for (const id of [...RESULT_IDS, "recent-text"]) byId(id, HTMLElement).replaceChildren();
     showNotes([]);
@@ -169,6 +177,7 @@ export class HistoryView {
   /** @param {Selection} selection */
   async #loadResults(selection) {
     const load = ++this.#loads;
+    const startMs = this.#now();
     this.#needsRetry = false;
     const { range, isRelative, name, token, client, notable, sort, minWait, minHold } = selection;
     const query = { name, since: range.from, until: isRelative ? "" : range.to };
@@ -186,6 +195,9 @@ export class HistoryView {
       ]);
       const overview = fitted?.overview;
       if (load !== this.#loads) return;
+      this.#loadedMs = startMs;
+      this.#loaded.hidden = false;
+      this.#showAge();
       // Failures and changes of limits must not drop out of view when there are too many entries.
       const leading = page.more || notable ? notablePage.entries.filter(isLeading) : [];
       const others = leading.length > 0 ? page.entries.filter((entry) => !isLeading(entry)) : page.entries;
@@ -204,7 +216,7 @@ export class HistoryView {
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
       if (load !== this.#loads) return;
-      this.#results.hidden = true;
+      this.#results.hidden = this.#loaded.hidden = true;
       this.#needsRetry = error.status === 0 || (error.status >= 500 && error.code !== "UNSUPPORTED");
       showNotes([this.#needsRetry ? `${sentence(error.message)} Retrying.` : error.message]);
     }
@@ -342,9 +354,15 @@ export class HistoryView {
     this.#listMore();
   }
 
+  #showAge() {
+    if (this.#loaded.hidden) return;
+    const [time, ageMs] = [timeSeenFrom(this.#loadedMs, this.#now()), this.#now() - this.#loadedMs];
+    setText(byId("history-age", HTMLElement), `As of ${time}, ${duration(Math.max(0, ageMs))} ago.`);
+  }
+
   #listMore() {
     const entries = this.#unlisted.splice(0, ROWS_PER_PAGE);
-    appendRows("entry-rows", entries.map((entry) => entryRow(entry, this.#untilMs)));
+    appendRows("entry-rows", entries.map((entry) => entryRow(entry, this.#untilMs, this.#loadedMs)));
     this.#more.hidden = this.#unlisted.length === 0;
   }
 
@@ -393,8 +411,8 @@ function holdersOfMoment(entries, { range: { from, to } }) {
  * @param {HistoryOverview | undefined} overview
  * @param {Selection} selection
  */
-function notesOn({ entries, more }, overview, selection) {
-  if (entries.length === 0) return ["No holds or waits match. Use * in the name to match any text."];
+function notesOn({ entries, more, gaps }, overview, selection) {
+  if (entries.length === 0) return [emptyText(selection, gaps)];
   if (more && !overview) {
     return ["Only losses and the latest requests are shown. Narrow the query for others."];
   }
@@ -403,9 +421,22 @@ function notesOn({ entries, more }, overview, selection) {
   }
   const holders = holdersOfMoment(entries, selection);
   if (holders.length > HOLDERS_MAX) return [];
-  return holders.map((entry) =>
-    `At that time, ${nameAndHostOf(entry)} held ${entry.name} with token ${entry.token}.`
-  );
+  return holders.map((entry) => holdText(entry, selection.range.from));
+}
+
+/**
+ * Explains a result without entries. Only a complete and unfiltered result shows that a lock was free.
+ *
+ * @param {Selection} selection
+ * @param {HistoryPage["gaps"]} gaps
+ */
+function emptyText(selection, gaps) {
+  const { exactName } = new NamePattern(selection.name || "*");
+  const isComplete = gaps.length === 0 && !isFiltered(selection) && !selection.notable;
+  if (exactName !== undefined && isComplete && !selection.isRelative) {
+    return `${exactName} was free at that time: no client held it.`;
+  }
+  return "No holds or waits match. Use * in the name to match any text.";
 }
 
 /**
@@ -578,10 +609,13 @@ function topRow({ name, kind, waited, longestWait, grants, notGranted, losses, l
 /**
  * @param {HistoryEntry} entry
  * @param {number} untilMs The end of the selected range.
+ * @param {number} loadedMs
  */
-function entryRow(entry, untilMs) {
+function entryRow(entry, untilMs, loadedMs) {
   const { name, mode, slot, token, requested, granted = 0, held, ended, reason } = entry;
-  const end = ended === undefined ? "" : timeSeenFrom(ended, requested);
+  const end = ended === undefined
+    ? `as of ${timeSeenFrom(loadedMs, requested)}`
+    : timeSeenFrom(ended, requested);
   const outcome = granted > untilMs
     ? ["waiting at that time", `granted ${timeSeenFrom(granted, requested)}, ${outcomeText(entry)} ${end}`]
     : [outcomeText(entry), end];

@@ -123,6 +123,19 @@ export function entryText(entry) {
 }
 
 /**
+ * Says who held a lock and when. A time has its date unless that is the date of `referenceMs`.
+ *
+ * @param {HistoryEntry} entry
+ * @param {number} referenceMs
+ */
+export function holdText(entry, referenceMs) {
+  const { name, token, requested, granted = requested, ended } = entry;
+  const [who, from] = [nameAndHostOf(entry), timeSeenFrom(granted, referenceMs)];
+  if (ended === undefined) return `${who} has held ${name} with token ${token} since ${from}.`;
+  return `${who} held ${name} with token ${token} from ${from} to ${timeSeenFrom(ended, referenceMs)}.`;
+}
+
+/**
  * Says when and why a server stopped granting locks.
  *
  * @param {ServerPeriod} period

@@ -93,7 +93,7 @@ Deno.test("web UI: a history that is days old has dates, also for a hold that en
   );
   await tab.page.fill("#history-from", `${after}T00:00`);
   await tab.page.fill("#history-to", `${after}T00:00`);
-  await tab.page.click("#history-form button");
-  await tab.shows("#history-notes", "At that time, nightly at app1 held ledger");
+  await tab.page.click("#history-form [type=submit]");
+  await tab.shows("#history-notes", new RegExp(`^nightly at app1 held ledger .* from ${before} 23:59:`));
   await tab.check();
 });

@@ -6,6 +6,7 @@ import { pause } from "../../support/eventually.ts";
 import { browserTests } from "./fixture.ts";
 
 const test = browserTests();
+const TIME = String.raw`\d\d:\d\d:\d\d`;
 
 /** Has `waiters` wait for about `ms`. */
 async function contend(holder: Client, name: string, ms: number, waiters: readonly Client[]): Promise<void> {
@@ -24,6 +25,9 @@ async function hideLongestWait(holder: Client, waiters: readonly Client[]): Prom
   ]);
   await holder.request("ledger", () => {});
 }
+
+const rangeOf = (from: number, to: number) =>
+  `#view=history&name=ledger&from=${new Date(from).toISOString()}&to=${new Date(to).toISOString()}`;
 
 test("[P-218] a ranking can be sorted, says what it omits, and leads to the entry", async (fixture) => {
   const { daemon, client, open, visit } = fixture;
@@ -49,4 +53,36 @@ test("[P-218] a ranking can be sorted, says what it omits, and leads to the entr
   match(output, /^REQUESTED.*\n.* report@app1.*\n$/);
   equal((await client.history({ minHold: 1_400 })).entries.map(({ name }) => name).join(), "ledger");
   equal((await runCommand(daemon.url, ["top", "--sort", "name"])).code, 64);
+});
+
+test("the history shows its age, and can be refreshed", async ({ client, visit }) => {
+  const lock = await client.acquire("ledger");
+  const tab = await visit({ hash: "#view=history" });
+  await tab.shows("#entry-rows", new RegExp(`still held as of ${TIME}$`));
+  await lock.release();
+  await tab.shows("#history-age", new RegExp(`^As of ${TIME}, [2-9]\\ss ago\\.$`));
+  await tab.page.click("#history-refresh");
+  await tab.shows("#entry-rows", /released/);
+  await tab.check();
+});
+
+test("each holder in a range has its times, and a lock without one was free", async (fixture) => {
+  const { daemon, client, open, visit } = fixture;
+  const startMs = Date.now();
+  await client.request("ledger", () => {});
+  await pause(50);
+  const freeMs = Date.now();
+  await pause(50);
+  await (await open("report")).acquire("ledger");
+  const tab = await visit({ hash: rangeOf(startMs, Date.now() + 10) });
+  await tab.shows(
+    "#history-notes",
+    new RegExp(
+      `^shop at app1 held ledger .* from ${TIME} to ${TIME}\\. report at app1 has held .* since ${TIME}\\.$`,
+    ),
+  );
+  await (await visit({ hash: rangeOf(freeMs, freeMs + 1) })).shows("#history-notes", /^ledger was free/);
+  const time = new Date(freeMs).toISOString();
+  const { errors } = await runCommand(daemon.url, ["history", "ledger", "--since", time, "--until", time]);
+  match(errors, /"ledger" was free/);
 });

@@ -116,9 +116,12 @@ test("the history of one moment leads with the holder, and a long reason hides n
     width: 1_100,
     hash: `#view=history&from=${new Date(Date.parse(to) - 150).toISOString()}&to=${to}`,
   });
-  await tab.shows("#history-notes", /^At that time, shop at app1 held ledger with token \d+\.$/);
+  await tab.shows("#history-notes", /^shop at app1 held ledger with token \d+ from [\d:]+ to [\d:]+\.$/);
   await tab.shows("#entry-rows tr", /ledger shop .* released/);
-  await tab.shows("#entry-rows tr:has-text('report')", /waiting at that time granted [\d:]+, still held$/);
+  await tab.shows(
+    "#entry-rows tr:has-text('report')",
+    /waiting at that time granted [\d:]+, still held as of [\d:]+$/,
+  );
   equal(await tab.page.$eval("#entry-card .sideways", (box) => box.scrollWidth - box.clientWidth), 0);
   await tab.check();
 });
