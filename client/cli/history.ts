@@ -20,6 +20,7 @@ import { clientText, limitText } from "../protocol/text.ts";
 import { isTimeOfDay, localDate, parsePastTime } from "../protocol/time.ts";
 import { type ParsedArgs, UsageError } from "./command.ts";
 import { age, printMessage, printResult, table, type TableOptions } from "./output.ts";
+import { patternHint, shellWord } from "./pattern_hint.ts";
 import { withClient } from "./session.ts";
 
 const HISTORY_LIMIT = 50;
@@ -83,7 +84,11 @@ export async function history(args: ParsedArgs): Promise<void> {
       printMessage(text + patternHint(name));
     }
     const failedJob = page.entries.findLast(({ kind, outcome }) => kind === "job" && outcome === "failed");
-    if (failedJob) printMessage(`For the cause of a failed job, run "distrilock jobs ${failedJob.name}".`);
+    if (failedJob) {
+      printMessage(
+        `For the cause of a failed job, run "distrilock jobs ${shellWord(escapeName(failedJob.name))}".`,
+      );
+    }
     if (filters.token !== undefined) printTokenHint(page.entries);
     if (page.more) {
       const options = `--overview, ${filters.notable ? "" : "--notable, "}--until or --limit`;
@@ -180,11 +185,6 @@ function printLongestHint(
     ...until === undefined ? [] : [`--until ${new Date(until).toISOString()}`],
   ];
   printMessage(`To see the longest, run: ${words.join(" ")}`);
-}
-
-/** Returns a sentence for users who may have expected an exact name to select a prefix. */
-export function patternHint(pattern: string = "*"): string {
-  return new NamePattern(pattern).exactName === undefined ? "" : ` For a prefix, use '${pattern}*'.`;
 }
 
 /** Finds the last recorded holder of a free name. Resolves to undefined if the server keeps no history. */

@@ -11,5 +11,10 @@ export function patternHint(pattern: string = "*"): string {
   if (exactName === undefined) return "";
   // In `App\Jobs\*`, the backslash was meant as part of the prefix, but it has escaped the wildcard.
   const prefix = exactName.replace(/\*$/, "\\");
-  return ` For a prefix, use '${escapePrefix(prefix).replaceAll("'", "'\\''")}*'.`;
+  return ` For a prefix, use ${shellWord(`${escapePrefix(prefix)}*`)}.`;
+}
+
+/** Quotes text for a POSIX shell, unless it needs no quotes. */
+export function shellWord(text: string): string {
+  return /^[\w./:-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
 }

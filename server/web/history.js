@@ -24,7 +24,7 @@ import {
   timeSeenFrom,
   waitText,
 } from "./history_text.js";
-import { escapeName, NamePattern } from "./pattern.js";
+import { escapeName, escapePrefix, NamePattern } from "./pattern.js";
 import { currentRoute, fragmentOf } from "./route.js";
 import { Timeline } from "./timeline.js";
 import { duration, formatCount, kindText, locationOf, nameOf, plural, sentence } from "./format.js";
@@ -174,8 +174,11 @@ export class HistoryView {
     await this.#loadResults(selection);
   }
 
-  /** @param {Selection} selection */
-  async #loadResults(selection) {
+  /**
+   * @param {Selection} selection
+   * @param {readonly string[]} [notes]
+   */
+  async #loadResults(selection, notes = []) {
     const load = ++this.#loads;
     const startMs = this.#now();
     this.#needsRetry = false;
@@ -188,6 +191,14 @@ export class HistoryView {
         this.#api.history({ ...entryQuery, notable: String(notable) }),
         this.#api.top({ ...query, sort, limit: TOP_NAMES_MAX }),
       ]);
+      const { exactName } = new NamePattern(name || "*");
+      // People type a part of a name, as in the search for locks. For a fixed time, "free" is the answer.
+      if (
+        exactName && isRelative && page.entries.length === 0 && top.names.length === 0 && load === this.#loads
+      ) {
+        const note = "Nothing in this range has exactly that name. Showing the names that contain it.";
+        return await this.#loadResults({ ...selection, name: `*${escapePrefix(exactName)}*` }, [note]);
+      }
       const hasOverview = !isFiltered(selection) && needsOverview(page, range);
       const [fitted, notablePage] = await Promise.all([
         hasOverview ? this.#loadOverview(query, range, isRelative) : undefined,
@@ -210,7 +221,7 @@ export class HistoryView {
       byId("top-card", HTMLDetailsElement).open = !isCompact || sort !== "";
       byId("entry-card", HTMLDetailsElement).open = !isCompact || notable;
       showNotes(
-        [...minimumNotes(selection), ...notesOn(page, overview, selection)],
+        [...notes, ...minimumNotes(selection), ...notesOn(page, overview, selection)],
         [...page.gaps, ...top.gaps],
       );
     } catch (error) {

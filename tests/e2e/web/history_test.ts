@@ -86,3 +86,10 @@ test("each holder in a range has its times, and a lock without one was free", as
   const { errors } = await runCommand(daemon.url, ["history", "ledger", "--since", time, "--until", time]);
   match(errors, /"ledger" was free/);
 });
+
+test("a part of a name finds the names that contain it (U9)", async ({ client, visit }) => {
+  for (const name of ["deploy", "ledger"]) await (await client.acquire(name)).release();
+  const tab = await visit({ hash: "#view=history&name=dep" });
+  await tab.shows("#entry-rows", /^(?!.*ledger).*deploy/);
+  await tab.shows("#history-notes", "Showing the names that contain it.");
+});
