@@ -177,6 +177,7 @@ export class HistoryView {
   /**
    * @param {Selection} selection
    * @param {readonly string[]} [notes]
+   * @returns {Promise<void>}
    */
   async #loadResults(selection, notes = []) {
     const load = ++this.#loads;
