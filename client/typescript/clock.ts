@@ -53,8 +53,10 @@ export function suspendAwareClock(monotonic: () => number, wall: () => number): 
 
 const now = suspendAwareClock(() => performance.now(), () => Date.now());
 
-function after(ms: number, run: () => void, isIdle = () => false): () => void {
-  const dueMs = now() + ms;
+const steadyNow = () => performance.now();
+
+function after(ms: number, run: () => void, isIdle = () => false, read = now): () => void {
+  const dueMs = read() + ms;
   let timer: ReturnType<typeof setTimeout>;
   const sleep = (leftMs: number) => {
     timer = setTimeout(wake, Math.min(leftMs, SLICE_MS));
@@ -63,7 +65,7 @@ function after(ms: number, run: () => void, isIdle = () => false): () => void {
   };
   const wake = () => {
     // Timers can fire slightly early.
-    const leftMs = dueMs - now();
+    const leftMs = dueMs - read();
     if (leftMs > 0) sleep(leftMs);
     else run();
   };
@@ -74,8 +76,14 @@ function after(ms: number, run: () => void, isIdle = () => false): () => void {
 /** The default clock, which counts suspended time. */
 export const RUNTIME_CLOCK: Clock = { now, after };
 
-/** A clock without suspend detection, so that it never advances faster than another thread's clock. */
-export const STEADY_CLOCK: Clock = { now: () => performance.now(), after };
+/** A clock that ignores suspends and steps of the wall clock. */
+export const STEADY_CLOCK: Clock = {
+  now: steadyNow,
+  after: (ms, run) => after(ms, run, undefined, steadyNow),
+};
+
+/** Never advances faster than another thread's clock, but its timers fire promptly after a suspend. */
+export const WORKER_CLOCK: Clock = { now: steadyNow, after };
 
 /** The clock of the runtime, with timers that do not keep the process alive. */
 export const IDLE_CLOCK: Clock = {

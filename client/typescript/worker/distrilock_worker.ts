@@ -6,7 +6,7 @@
  */
 import { parentPort } from "node:worker_threads";
 import { dialer } from "../address.ts";
-import { STEADY_CLOCK } from "../clock.ts";
+import { WORKER_CLOCK } from "../clock.ts";
 import { RenewalWorker } from "./renewals.ts";
 
 const port = parentPort!;
@@ -17,5 +17,5 @@ new RenewalWorker({
     listen: (onMessage) => void port.on("message", onMessage),
   },
   dialWith: dialer,
-  clock: STEADY_CLOCK,
+  clock: WORKER_CLOCK,
 });

@@ -3,7 +3,7 @@
  *
  * @module
  */
-import { STEADY_CLOCK } from "../../clock.ts";
+import { WORKER_CLOCK } from "../../clock.ts";
 import { unsupported } from "../../transport/transport.ts";
 import { webSocketOpener } from "../../transport/websocket.ts";
 import type { WorkerCommand, WorkerReport } from "../messages.ts";
@@ -28,5 +28,5 @@ new RenewalWorker({
       ? Promise.resolve(webSocketOpener(address, signal))
       : Promise.reject(unsupported("this runtime does not support TCP sockets"));
   },
-  clock: STEADY_CLOCK,
+  clock: WORKER_CLOCK,
 });
