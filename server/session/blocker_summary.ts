@@ -107,7 +107,7 @@ export class BlockerSummary {
       since: Math.round(epochMs + sinceMs),
       waitingCount,
       refusedCount,
-      requests: this.#requestsOf(view, mayRead),
+      requests: this.#requestsOf(view),
     };
   }
 
@@ -124,7 +124,7 @@ export class BlockerSummary {
   }
 
   /** Lists the first waits, and then the latest refusal of each other client. */
-  #requestsOf({ tallies, streaks }: View, mayRead: Visibility): BlockedRequest[] {
+  #requestsOf({ tallies, streaks }: View): BlockedRequest[] {
     const { epochMs } = this.#sessions.store;
     const describe = (waiter: Waiter, name: string) => {
       const [request, entries] = [requestOf(waiter), waitEntriesOf(waiter)];
@@ -135,8 +135,9 @@ export class BlockerSummary {
       .flatMap(([name, { first }]) => first.map((each) => ({ ...each, name })))
       .sort((one, other) => one.order - other.order).slice(0, BLOCKED_REQUESTS_MAX)
       .map(({ waiter, name, depth }) => ({ ...describe(waiter, name), depth }));
-    const refusals = streaks.slice(0, BLOCKED_REQUESTS_MAX).flatMap(({ refusals }) => refusals)
-      .filter(({ requested }) => mayRead(requested)).sort((one, other) => other.atMs - one.atMs);
+    const refusals = streaks.slice(0, BLOCKED_REQUESTS_MAX)
+      .flatMap(({ obstacle: { requested }, refusals }) => refusals.map((each) => ({ ...each, requested })))
+      .sort((one, other) => other.atMs - one.atMs);
     for (const { waiter, requested, atMs } of refusals) {
       const refused = { ...describe(waiter, requested), depth: 0, refusedAt: Math.round(epochMs + atMs) };
       const isListed = requests.some(({ session, name }) =>
@@ -157,8 +158,8 @@ function tallied(blockage: Blockage): Tallied {
       sinceMs: Infinity,
       first: [],
     }));
-    if (tally.count++ < BLOCKED_REQUESTS_MAX) tally.first.push({ waiter, depth, order: order++ });
-    tally.count += untracedCount;
+    if (tally.count < BLOCKED_REQUESTS_MAX) tally.first.push({ waiter, depth, order: order++ });
+    tally.count += 1 + untracedCount;
     tally.sinceMs = Math.min(tally.sinceMs, waiter.sinceMs);
   }
   const obstacles = [...new Map(blockage.obstacles.map((each) => [each.name, each])).values()];
@@ -168,20 +169,15 @@ function tallied(blockage: Blockage): Tallied {
 /** Returns undefined if the caller may read none of the blocked names. */
 function viewOf(blockage: Tallied, mayRead: Visibility): View | undefined {
   const tallies = [...blockage.tallies].filter(([name]) => mayRead(name));
-  const streaks = blockage.streaks.filter(({ refusals }) =>
-    refusals.some(({ requested }) => mayRead(requested))
-  );
+  const streaks = blockage.streaks.filter(({ obstacle }) => mayRead(obstacle.requested));
   if (tallies.length + streaks.length === 0) return undefined;
   let [waitingCount, refusedCount, sinceMs] = [0, 0, Infinity];
   for (const [, tally] of tallies) {
     waitingCount += tally.count;
     sinceMs = Math.min(sinceMs, tally.sinceMs);
   }
-  for (const { obstacle, count, refusals, firstMs } of streaks) {
-    // The total of a tree lock includes the refusals for its other paths.
-    refusedCount += mayRead(obstacle.name)
-      ? count
-      : refusals.filter(({ requested }) => mayRead(requested)).length;
+  for (const { count, firstMs } of streaks) {
+    refusedCount += count;
     sinceMs = Math.min(sinceMs, firstMs);
   }
   return { blockage, tallies, streaks, waitingCount, refusedCount, sinceMs };

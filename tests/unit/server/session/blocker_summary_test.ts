@@ -1,7 +1,7 @@
 // The summary of who is in the way [P-209], on a manual clock.
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { LONG_WAIT_MS, STUCK_MS } from "../../../../server/lock/blocking/blockages.ts";
-import { STREAK_PAUSE_MS, STREAKS_MAX } from "../../../../server/lock/blocking/turned_away.ts";
+import { STREAK_GAP_MS, STREAKS_MAX } from "../../../../server/lock/blocking/turned_away.ts";
 import { keptSessionId } from "../../../../server/lock/minimum_hold.ts";
 import { SessionFixture } from "../../../support/daemon/session_fixture.ts";
 
@@ -88,7 +88,7 @@ Deno.test("[P-209] a refusal is listed for 30 s, or for as long as the lock had 
     a.acquire("x");
     pass(heldMs);
     b.acquire("x", { wait: 0 });
-    pass(Math.max(heldMs, STREAK_PAUSE_MS));
+    pass(Math.max(heldMs, STREAK_GAP_MS));
     equal(lines().length, 1);
     pass(1);
     deepEqual(lines(), []);
@@ -316,4 +316,27 @@ Deno.test("[P-209] a backlog is counted in full, and hides no other blocker", ()
   for (let index = 0; index < 2; index++) fixture.connect().acquire("other");
   pass(STUCK_MS);
   deepEqual(list().blockers.map(({ waitingCount }) => waitingCount), [12_000, 1]);
+});
+
+Deno.test("[P-209] [I-10] the refusals for one name of a lock neither hide nor inflate those for another", () => {
+  using all = setUp();
+  const { a, b, c, lines, pass } = all;
+  a.acquire(["secret", "team"]);
+  pass(STUCK_MS);
+  b.acquire("team", { wait: 0 });
+  for (let count = 0; count < 20; count++) c.acquire("secret", { wait: 0 });
+  deepEqual(lines((name) => name === "team"), ["holder a team 0+1: b!team"]);
+  deepEqual(lines(), ["holder a team secret 0+21: b!team c!secret"]);
+});
+
+Deno.test("[P-209] hourly tries behind a full semaphore are listed from the second one", () => {
+  using all = setUp();
+  const { a, b, lines, pass } = all;
+  a.acquire("x", { slots: 1 });
+  b.acquire("x", { slots: 1, wait: 0 });
+  pass(3_600_000);
+  deepEqual(lines(), []);
+  b.acquire("x", { slots: 1, wait: 0 });
+  pass(3_000_000);
+  deepEqual(lines(), ["slots a x 0+2: b!x"]);
 });
