@@ -94,7 +94,7 @@ export class HistoryQueries {
 
   /**
    * Repeats a query that begins between two periods, from the end of the earlier one. The journal's time can
-   * stand still meanwhile, so a request that has outlasted the outage may have no part that covers it.
+   * stall meanwhile, so a request that has outlasted the outage may have no part that covers it.
    */
   async #bridgeOutage(results: QueryResult[], query: Query): Promise<QueryResult[]> {
     const last = results.flatMap(({ periods }) => periods).filter(({ from }) => from <= query.since)

@@ -8,7 +8,7 @@
  *
  * @module
  */
-/** @import { EventName, NameReport, NameState, Party } from "../../client/protocol/messages.ts" */
+/** @import { EventName, NameState, Party } from "../../client/protocol/messages.ts" */
 import { isStandby } from "./format.js";
 
 /**
@@ -20,8 +20,6 @@ import { isStandby } from "./format.js";
  * @property {number} waitingCount
  * @property {number | undefined} [slots] The number of slots, if the name is a semaphore.
  * @property {Limit | undefined} [limit]
- * @property {NameReport["external"]} [external] See {@link NameReport}. Not included in list responses.
- * @property {NameReport["paths"]} [paths]
  */
 /** @typedef {{ readonly slots: number, readonly at: number, readonly by: string }} Limit */
 /**
@@ -86,10 +84,10 @@ export class Board {
   /**
    * Stores a name's state as reported by the daemon. A name with no holders, waiters or limit is removed.
    *
-   * @param {NameState & Partial<NameReport>} state
+   * @param {NameState} state
    */
   put(state) {
-    const { name, held, waiting, heldCount, waitingCount, slots, external, paths } = state;
+    const { name, held, waiting, heldCount, waitingCount, slots } = state;
     const { limit, limitedAt: at = 0, limitedBy: by = "" } = state;
     const entry = this.#entry(name);
     this.#count(entry, -1);
@@ -99,7 +97,6 @@ export class Board {
     entry.waitingCount = waitingCount;
     entry.slots = slots;
     entry.limit = limit === undefined ? undefined : { slots: limit, at, by };
-    if (external !== undefined) Object.assign(entry, { external, paths });
     this.#count(entry, 1);
     this.#stale.delete(name);
     this.#settle(entry);
